@@ -136,7 +136,7 @@ def check_page(cluster, browser, screenshots):
     cluster.call(0, "ACL", "SETUSER", "watcher", "on", ">correct", "+gyre|overview")
     cluster.add_node()
     expect(page.locator("#nodes")).to_contain_text(re.compile(r"joining \d\d"))
-    expect(page.locator("#notes")).to_contain_text("fill")
+    expect(page.locator("#notes")).to_contain_text("streaming")
     if screenshots:
         page.screenshot(path=os.path.join(screenshots, "page.png"), full_page=True)
 

@@ -119,10 +119,10 @@ fn accept_http(
     let mut workers = (1..node.mailboxes.len()).cycle();
     let dispatch = move |node: &Arc<Node>, stream: TcpStream| {
         // Over the limit, close the connection without a response: HTTP clients retry.
-        if shared.http.in_use() < files::http_connections_max(node.config.load().maxclients)
+        if shared.http_permits.in_use() < files::http_connections_max(node.config.load().maxclients)
             && let Some(worker) = workers.next()
         {
-            let (render_metrics, permit) = (Arc::clone(&render_metrics), shared.http.take());
+            let (render_metrics, permit) = (Arc::clone(&render_metrics), shared.http_permits.take());
             let hand_off = to_worker(node, worker, |worker, stream| {
                 worker.clients().accept_http(worker, stream, permit, render_metrics);
             });

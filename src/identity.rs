@@ -14,7 +14,7 @@ use gyre_cluster::coordinator::TransactionTable;
 use gyre_cluster::incarnation::IncarnationHistory;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
-use gyre_storage::{ExpiryPass, Hlc, SLOTS, SlotSet, StorageError, Store, UnixMillis};
+use gyre_storage::{HintExpiryPass, Hlc, SLOTS, SlotSet, StorageError, Store, UnixMillis};
 use parking_lot::Mutex;
 
 use crate::error::StartupError;
@@ -113,7 +113,7 @@ pub fn leave_cluster(store: &Store, name: &str) -> Result<(), StorageError> {
     TransactionTable::clear_log(store)?;
     // Hints name nodes of the old cluster, so drop them and mark all slots for repair. A marked slot goes
     // through anti-entropy, or is handed off to its new replicas.
-    let mut pass = Some(ExpiryPass::default());
+    let mut pass = Some(HintExpiryPass::default());
     while let Some(step) = pass {
         pass = store.expire_hints(step, Hlc(u64::MAX), HINTS_PER_STEP)?;
     }

@@ -8,7 +8,21 @@ use std::path::{Path, PathBuf};
 /// Directories that are not searched, in addition to hidden ones.
 const SKIPPED_DIRECTORIES: &[&str] = &["target", "node_modules"];
 /// The source directories.
-const SOURCES: &[&str] = &["protocol", "storage", "cluster", "src", "tests", "benches", "compat", "scripts"];
+const SOURCES: &[&str] = &[
+    "protocol",
+    "storage",
+    "cluster",
+    "src",
+    "tests",
+    "benches",
+    "compat",
+    "scripts",
+    "collections",
+    "rdb",
+    "scripting",
+    "fuzz",
+    "packaging",
+];
 /// Crate names, which have the same prefix as metrics.
 const CRATES: &[&str] = &["gyre_cluster", "gyre_protocol", "gyre_simulation", "gyre_storage"];
 
@@ -126,7 +140,7 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if path.is_dir() && !name.starts_with('.') && !SKIPPED_DIRECTORIES.contains(&name.as_str()) {
             found.extend(files(&path, extension));
-        } else if path.extension().is_some_and(|end| end == extension) {
+        } else if path.extension().is_some_and(|actual| actual == extension) {
             found.push(path);
         }
     }

@@ -22,7 +22,7 @@ BUGS = {
         ("a late element ignores the register", "storage/src/elements.rs", "if version <= self.base {", "if false {"),
         ("the compaction filter drops the newest head row", "storage/src/superseded.rs", "bytes()));\n                false", "bytes()));\n true"),
         ("a deletion also removes newer elements", "storage/src/elements.rs", "if self.newest <= base {", "if true {"),
-        ("an old score stays in the score index", "storage/src/elements.rs", "by_score.remove(&Scored(previous));", ""),
+        ("an old score stays in the score index", "storage/src/elements.rs", "by_score.remove(&ScoredMember(previous));", ""),
         ("a summary counts superseded elements", "storage/src/read/large.rs", "if key.version <= self.base || ", "if "),
         ("tombstone GC leaves older rows behind", "storage/src/store/purge.rs", "is_older\n                || deleted", "deleted"),
         ("the trim watermark of a stream is too high", "storage/src/elements/stream_trim.rs", "|id| id.raw <= up_to).collect", "|_| false).collect"),

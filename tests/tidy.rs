@@ -239,14 +239,14 @@ fn crate_references(code: &str) -> Vec<(usize, String)> {
 
 /// The dependencies that lead into a cycle: those that remain after repeatedly removing modules without
 /// dependencies.
-fn cycles(mut dependency: Vec<Dependency>) -> Vec<Dependency> {
+fn cycles(mut remaining: Vec<Dependency>) -> Vec<Dependency> {
     loop {
-        let before = dependency.len();
+        let before = remaining.len();
         let dependents: BTreeSet<String> =
-            dependency.iter().map(|dependency| dependency.dependent.clone()).collect();
-        dependency.retain(|dependency| dependents.contains(&dependency.module));
-        if dependency.len() == before {
-            return dependency;
+            remaining.iter().map(|remaining| remaining.dependent.clone()).collect();
+        remaining.retain(|remaining| dependents.contains(&remaining.module));
+        if remaining.len() == before {
+            return remaining;
         }
     }
 }
@@ -281,10 +281,10 @@ fn file_violations(text: &str, may_be_long: bool) -> Vec<(usize, String)> {
         found.push((lines, format!("{lines} lines, more than {LINES_MAX}: split the file")));
     }
     // Each marker is split in two, so that this file does not match its own rule.
-    let unfinished =
+    let work_markers =
         [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("unimplemented", "!("), concat!("todo", "!(")];
     for (line, text) in text.lines().enumerate() {
-        if let Some(token) = unfinished.iter().find(|token| text.contains(**token)) {
+        if let Some(token) = work_markers.iter().find(|token| text.contains(**token)) {
             found.push((line + 1, format!("{token}: finish the work, or file an issue")));
         }
     }
@@ -381,10 +381,10 @@ fn char_literal_end(chars: &[char], at: usize) -> Option<usize> {
 
 /// `code` with the items under `#[cfg(test)]` blanked.
 fn without_tests(code: &str) -> String {
-    const MARK: &str = "#[cfg(test)]";
+    const TEST_ATTRIBUTE: &str = "#[cfg(test)]";
     let mut out = String::with_capacity(code.len());
     let mut rest = code;
-    while let Some(start) = rest.find(MARK) {
+    while let Some(start) = rest.find(TEST_ATTRIBUTE) {
         let (before, item) = rest.split_at(start);
         let end = item_end(item);
         out.push_str(before);
@@ -411,8 +411,8 @@ fn item_end(code: &str) -> usize {
 
 /// Whether `file` is, or is inside, a module that its parent declares under `#[cfg(test)]`.
 fn is_test_file(file: &Path) -> bool {
-    let mut at = file.to_path_buf();
-    while let (Some(dir), Some(name)) = (at.parent(), at.file_stem().and_then(|stem| stem.to_str())) {
+    let mut path = file.to_path_buf();
+    while let (Some(dir), Some(name)) = (path.parent(), path.file_stem().and_then(|stem| stem.to_str())) {
         let parents = [dir.join("mod.rs"), dir.join("lib.rs"), dir.with_extension("rs")];
         let declaration = format!("mod {name};");
         let is_declared_for_tests =
@@ -426,7 +426,7 @@ fn is_test_file(file: &Path) -> bool {
         if name == "src" {
             return false;
         }
-        at = dir.to_path_buf();
+        path = dir.to_path_buf();
     }
     false
 }
@@ -452,7 +452,9 @@ fn rust_files(dir: &Path) -> Vec<PathBuf> {
         .flat_map(|path| match path.is_dir() {
             true if is_skipped(&path) => Vec::new(),
             true => rust_files(&path),
-            false => Vec::from_iter((path.extension().is_some_and(|end| end == "rs")).then_some(path)),
+            false => {
+                Vec::from_iter((path.extension().is_some_and(|extension| extension == "rs")).then_some(path))
+            }
         })
         .collect()
 }

@@ -23,14 +23,14 @@ use gyre_cluster::time::MonoMicros;
 use world::World;
 
 /// Simulation parameters for one cluster size.
-struct Plan {
+struct Scenario {
     nodes: usize,
     /// Number of simulated clusters, with seeds starting at 1.
-    worlds: u64,
+    clusters: u64,
     /// Warm-up time before measuring, in seconds.
-    warm_s: u64,
+    warmup_s: u64,
     /// Message loss rates at which false suspicions are counted, in percent.
-    losses: Vec<u64>,
+    loss_percents: Vec<u64>,
     /// Run time at each loss rate, in seconds.
     loss_s: u64,
     /// Lossless run time afterward, in seconds, to let the mean heartbeat intervals return to normal.
@@ -45,21 +45,21 @@ struct Plan {
     crash_s: u64,
 }
 
-impl Plan {
-    fn of(nodes: usize) -> Plan {
+impl Scenario {
+    fn for_cluster_size(nodes: usize) -> Scenario {
         let all_rates = &[1, 5, 20];
-        let (worlds, losses, loss_s): (u64, &[u64], u64) = match nodes {
+        let (clusters, loss_percents, loss_s): (u64, &[u64], u64) = match nodes {
             0..=20 => (50, all_rates, 3_600),
             21..=200 => (20, all_rates, 3_600),
             201..=2_000 => (1, all_rates, 600),
             _ => (1, &[20], 30),
         };
         let is_large = nodes > 2_000;
-        Plan {
+        Scenario {
             nodes,
-            worlds,
-            warm_s: if is_large { 30 } else { 150 },
-            losses: losses.to_vec(),
+            clusters,
+            warmup_s: if is_large { 30 } else { 150 },
+            loss_percents: loss_percents.to_vec(),
             loss_s,
             settle_s: if is_large { 0 } else { 150 },
             changes: if is_large { 2 } else { 10 },
@@ -69,16 +69,17 @@ impl Plan {
         }
     }
 
-    fn warm(&self, seed: u64, settings: GossipSettings) -> World {
+    fn warmed_up_world(&self, seed: u64, settings: GossipSettings) -> World {
         let mut world = World::new(self.nodes, seed, settings);
-        world.run_for(self.warm_s * 1_000);
+        world.run_for(self.warmup_s * 1_000);
         world
     }
 
     /// Runs `measure` on `first`, then on a warmed-up cluster for each remaining seed.
-    fn each(&self, first: &mut World, mut measure: impl FnMut(&mut World)) {
+    fn for_each_cluster(&self, first: &mut World, mut measure: impl FnMut(&mut World)) {
         measure(first);
-        (2..=self.worlds).for_each(|seed| measure(&mut self.warm(seed, GossipSettings::default())));
+        (2..=self.clusters)
+            .for_each(|seed| measure(&mut self.warmed_up_world(seed, GossipSettings::default())));
     }
 }
 
@@ -89,106 +90,108 @@ fn main() {
         return;
     };
     let parts: Vec<String> = args.collect();
-    let has = |part: &str| {
-        parts.iter().any(|given| given.split(':').next() == Some(part))
+    let is_selected = |part: &str| {
+        parts.iter().any(|arg| arg.split(':').next() == Some(part))
             || (parts.is_empty() && part != "threshold")
     };
-    let (mut plan, started) = (Plan::of(nodes), Instant::now());
+    let (mut scenario, started) = (Scenario::for_cluster_size(nodes), Instant::now());
     let custom_loss = parts.iter().find_map(|part| part.strip_prefix("loss:")?.split_once(':'));
     if let Some((percent, seconds)) = custom_loss.and_then(|(p, s)| Some((p.parse().ok()?, s.parse().ok()?)))
     {
-        (plan.losses, plan.loss_s) = (vec![percent], seconds);
+        (scenario.loss_percents, scenario.loss_s) = (vec![percent], seconds);
     }
-    println!("{nodes} nodes, seeds 1..={}", plan.worlds);
-    let mut world = plan.warm(1, GossipSettings::default());
+    println!("{nodes} nodes, seeds 1..={}", scenario.clusters);
+    let mut world = scenario.warmed_up_world(1, GossipSettings::default());
     println!("({:.0} s of real time to warm up)", started.elapsed().as_secs_f64());
-    if has("spread") {
-        spread(&plan, &mut world);
+    if is_selected("spread") {
+        spread(&scenario, &mut world);
     }
-    if has("loss") {
-        loss(&plan, &mut world);
+    if is_selected("loss") {
+        measure_loss(&scenario, &mut world);
     }
-    if has("crash") {
-        crashes(&plan, &mut world);
+    if is_selected("crash") {
+        measure_crash_detection(&scenario, &mut world);
     }
-    if has("threshold") {
-        thresholds(&plan);
+    if is_selected("threshold") {
+        compare_thresholds(&scenario);
     }
     println!("({:.0} s of real time)", started.elapsed().as_secs_f64());
 }
 
 /// Measures false suspicions and traffic at several loss rates, with all nodes up.
-fn loss(plan: &Plan, world: &mut World) {
-    for percent in &plan.losses {
+fn measure_loss(scenario: &Scenario, world: &mut World) {
+    for percent in &scenario.loss_percents {
         world.loss_per_mille = percent * 10;
         world.verdicts.clear();
         world.take_sent_bytes();
         let started = Instant::now();
-        world.run_for(plan.loss_s * 1_000);
+        world.run_for(scenario.loss_s * 1_000);
         let real_s = started.elapsed().as_secs_f64();
         let sent = world.take_sent_bytes();
         let (sum, busiest) = (sent.iter().sum::<u64>(), sent.iter().max().copied().unwrap_or(0));
-        let per_s = |bytes: u64| bytes / plan.loss_s;
-        let downs = world.verdicts.iter().filter(|verdict| !verdict.is_up).count();
+        let per_s = |bytes: u64| bytes / scenario.loss_s;
+        let false_suspicions = world.verdicts.iter().filter(|verdict| !verdict.is_up).count();
         println!(
-            "loss {percent} %, {} s: {downs} false suspicions; bytes per node per second {} (busiest node {}), \
+            "loss {percent} %, {} s: {false_suspicions} false suspicions; bytes per node per second {} (busiest node {}), \
              longest message {}; {:.1} us of CPU per node per second",
-            plan.loss_s,
-            per_s(sum / plan.nodes as u64),
+            scenario.loss_s,
+            per_s(sum / scenario.nodes as u64),
             per_s(busiest),
-            world.longest_message,
-            real_s * 1e6 / (plan.loss_s as f64 * plan.nodes as f64),
+            world.longest_message_bytes,
+            real_s * 1e6 / (scenario.loss_s as f64 * scenario.nodes as f64),
         );
-        println!("  current phi of all pairs: {}", quantiles(phis(world)));
+        println!("  current phi of all pairs: {}", summarize(phi_values(world)));
     }
     world.loss_per_mille = 0;
-    world.run_for(plan.settle_s * 1_000);
+    world.run_for(scenario.settle_s * 1_000);
 }
 
 /// Current phi values, for a sample of observers.
-fn phis(world: &World) -> Vec<f64> {
+fn phi_values(world: &World) -> Vec<f64> {
     let step = (world.count() / 100).max(1);
     let observers = (0..world.count()).step_by(step);
     observers
-        .flat_map(|at| world.gossip(at).peers(MonoMicros(world.now_us())).filter_map(|peer| peer.phi))
+        .flat_map(|observer| {
+            world.gossip(observer).peers(MonoMicros(world.now_us())).filter_map(|peer| peer.phi)
+        })
         .collect()
 }
 
 /// Measures the gossip rounds needed for a change to reach all nodes, without message loss.
-fn spread(plan: &Plan, first: &mut World) {
+fn spread(scenario: &Scenario, first: &mut World) {
     let (mut to_half, mut to_all) = (Vec::new(), Vec::new());
-    plan.each(first, |world| {
-        for _ in 0..plan.changes {
+    scenario.for_each_cluster(first, |world| {
+        for _ in 0..scenario.changes {
             world.run_for_random_offset();
             let node = world.random_node();
-            let change = world.change(node);
-            world.run_for(plan.change_s * 1_000);
-            let spread = world.spread_us(change).expect("the change has reached all nodes");
+            let change = world.change_state(node);
+            world.run_for(scenario.change_s * 1_000);
+            let spread = world.propagation_delays_us(change).expect("the change has reached all nodes");
             to_half.push(spread[spread.len() / 2] as f64 / 1e6);
             to_all.push(spread[spread.len() - 1] as f64 / 1e6);
         }
     });
-    println!("rounds until a change reaches half of the nodes: {}", quantiles(to_half));
-    println!("rounds until a change reaches all nodes: {}", quantiles(to_all));
+    println!("rounds until a change reaches half of the nodes: {}", summarize(to_half));
+    println!("rounds until a change reaches all nodes: {}", summarize(to_all));
 }
 
 /// Measures the seconds until all nodes have detected a crash, without message loss.
-fn crashes(plan: &Plan, first: &mut World) {
+fn measure_crash_detection(scenario: &Scenario, first: &mut World) {
     let (mut detected, mut missed) = (Vec::new(), 0);
-    plan.each(first, |world| {
-        let (times, undetected) = crash(plan, world);
+    scenario.for_each_cluster(first, |world| {
+        let (times, undetected) = crash_and_observe(scenario, world);
         detected.extend(times);
         missed += undetected;
     });
-    println!("seconds to detect a crash, per observer: {}; {missed} undetected", quantiles(detected));
+    println!("seconds to detect a crash, per observer: {}; {missed} undetected", summarize(detected));
 }
 
 /// Crashes some nodes. Returns the detection time in seconds for each pair of survivor and crashed node, and
 /// the number of pairs with no detection.
-fn crash(plan: &Plan, world: &mut World) -> (Vec<f64>, usize) {
+fn crash_and_observe(scenario: &Scenario, world: &mut World) -> (Vec<f64>, usize) {
     world.run_for_random_offset();
     let mut dead = Vec::new();
-    while dead.len() < plan.crashes {
+    while dead.len() < scenario.crashes {
         let node = world.random_node();
         if !dead.contains(&node) {
             world.crash(node);
@@ -197,60 +200,62 @@ fn crash(plan: &Plan, world: &mut World) -> (Vec<f64>, usize) {
     }
     let crashed_us = world.now_us();
     world.verdicts.clear();
-    world.run_for(plan.crash_s * 1_000);
-    let downs: Vec<_> = world.verdicts.iter().filter(|verdict| !verdict.is_up).collect();
-    let wrong = downs.iter().filter(|verdict| !dead.contains(&verdict.peer)).count();
-    assert_eq!(wrong, 0, "no live node is suspected");
-    let times: Vec<f64> = downs.iter().map(|verdict| (verdict.at_us - crashed_us) as f64 / 1e6).collect();
-    let missed = dead.len() * (plan.nodes - dead.len()) - times.len();
+    world.run_for(scenario.crash_s * 1_000);
+    let down_verdicts: Vec<_> = world.verdicts.iter().filter(|verdict| !verdict.is_up).collect();
+    let false_suspicions = down_verdicts.iter().filter(|verdict| !dead.contains(&verdict.peer)).count();
+    assert_eq!(false_suspicions, 0, "no live node is suspected");
+    let times: Vec<f64> =
+        down_verdicts.iter().map(|verdict| (verdict.at_us - crashed_us) as f64 / 1e6).collect();
+    let missed = dead.len() * (scenario.nodes - dead.len()) - times.len();
     (times, missed)
 }
 
 /// Compares phi thresholds by false suspicions under message loss and by crash detection time.
-fn thresholds(plan: &Plan) {
+fn compare_thresholds(scenario: &Scenario) {
     for phi_threshold in [1.0, 2.0, 3.0, 4.0, 5.0, 8.0, 12.0] {
         let settings = GossipSettings { phi_threshold, ..GossipSettings::default() };
-        let mut world = plan.warm(1, settings);
+        let mut world = scenario.warmed_up_world(1, settings);
         let mut counts = Vec::new();
-        for percent in &plan.losses {
+        for percent in &scenario.loss_percents {
             world.loss_per_mille = percent * 10;
             world.verdicts.clear();
-            world.run_for(plan.loss_s * 1_000);
+            world.run_for(scenario.loss_s * 1_000);
             counts.push(world.verdicts.iter().filter(|verdict| !verdict.is_up).count());
         }
         let mut times = Vec::new();
-        for seed in 1..=plan.worlds {
-            let mut world = plan.warm(seed, settings);
+        for seed in 1..=scenario.clusters {
+            let mut world = scenario.warmed_up_world(seed, settings);
             world.run_for_random_offset();
             let (crashed_us, dead) = (world.now_us(), world.random_node());
             world.crash(dead);
             world.verdicts.clear();
-            world.run_for(plan.crash_s * 1_000);
-            let downs = world.verdicts.iter().filter(|verdict| !verdict.is_up && verdict.peer == dead);
-            times.extend(downs.map(|verdict| (verdict.at_us - crashed_us) as f64 / 1e6));
+            world.run_for(scenario.crash_s * 1_000);
+            let down_verdicts =
+                world.verdicts.iter().filter(|verdict| !verdict.is_up && verdict.peer == dead);
+            times.extend(down_verdicts.map(|verdict| (verdict.at_us - crashed_us) as f64 / 1e6));
         }
         println!(
             "threshold {phi_threshold}: false suspicions in {} s at {:?} % loss {counts:?}; crash detection {}",
-            plan.loss_s,
-            plan.losses,
-            quantiles(times)
+            scenario.loss_s,
+            scenario.loss_percents,
+            summarize(times)
         );
     }
 }
 
 /// Mean, median, 99th percentile and maximum.
-fn quantiles(mut values: Vec<f64>) -> String {
+fn summarize(mut values: Vec<f64>) -> String {
     if values.is_empty() {
         return "none".into();
     }
     values.sort_unstable_by(f64::total_cmp);
     let mean = values.iter().sum::<f64>() / values.len() as f64;
-    let at = |quantile: f64| values[((values.len() - 1) as f64 * quantile).round() as usize];
+    let value_at = |quantile: f64| values[((values.len() - 1) as f64 * quantile).round() as usize];
     format!(
         "mean {mean:.2}, p50 {:.2}, p99 {:.2}, max {:.2} ({} values)",
-        at(0.5),
-        at(0.99),
-        at(1.0),
+        value_at(0.5),
+        value_at(0.99),
+        value_at(1.0),
         values.len()
     )
 }

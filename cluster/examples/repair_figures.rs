@@ -169,42 +169,48 @@ fn sampled_slots() -> SlotSet {
 
 /// Model parameters of a session, other than its key counts.
 #[derive(Clone, Copy)]
-struct Shape {
+struct SessionShape {
     /// Number of ring portions that are compared independently.
     portions: f64,
     /// Number of keys in each range at the start of a portion's comparison.
-    in_range: f64,
+    keys_per_range: f64,
 }
 
 /// The model parameters for `keys` keys spread over all slots.
-fn shape(keys: f64) -> Shape {
+fn shape(keys: f64) -> SessionShape {
     let per_slot = keys / SLOTS;
     // A portion has 65,536 keys, but at least one slot and at most 4,096. The first has 256 slots.
     let slots = (65_536.0 / per_slot).floor().clamp(1.0, 4_096.0);
-    let first = 256.0f64;
-    let portions = 1.0 + ((SLOTS - first) / slots).ceil();
-    Shape { portions, in_range: (per_slot * slots).min(keys) }
+    let first_portion_slots = 256.0f64;
+    let portions = 1.0 + ((SLOTS - first_portion_slots) / slots).ceil();
+    SessionShape { portions, keys_per_range: (per_slot * slots).min(keys) }
 }
 
 /// Predicted bytes, including framing, of a session over `keys` keys of which `differing_keys`, evenly
 /// scattered, differ.
-fn model(keys: f64, differ: f64, Shape { portions, mut in_range }: Shape) -> f64 {
+fn predicted_bytes(
+    keys: f64,
+    differing_keys: f64,
+    SessionShape { portions, mut keys_per_range }: SessionShape,
+) -> f64 {
     // The request, the reply, and the notification that the portion is verified.
     let mut bytes = portions * (13.0 + 36.0 + 23.0 + 3.0 * FRAME_BYTES as f64);
-    let share = differ / keys;
-    let differs = |keys: f64| 1.0 - (1.0 - share).powf(keys);
-    while in_range > 8.0 {
-        let parts = (in_range / 4.0).floor().clamp(2.0, 16.0);
-        let ranges = keys / in_range * differs(in_range);
-        let count_bytes = if in_range / parts >= 128.0 { 2.0 } else { 1.0 };
+    let differing_fraction = differing_keys / keys;
+    let difference_probability = |keys: f64| 1.0 - (1.0 - differing_fraction).powf(keys);
+    while keys_per_range > 8.0 {
+        let parts = (keys_per_range / 4.0).floor().clamp(2.0, 16.0);
+        let ranges = keys / keys_per_range * difference_probability(keys_per_range);
+        let count_bytes = if keys_per_range / parts >= 128.0 { 2.0 } else { 1.0 };
         bytes += ranges * (7.0 + parts * (8.0 + count_bytes));
-        in_range /= parts;
+        keys_per_range /= parts;
     }
     // The key listing of a differing range: one differing key plus the average number of others.
-    bytes += keys / in_range * differs(in_range) * (5.0 + 2.0 + 32.0 * (in_range + 1.0));
+    bytes += keys / keys_per_range
+        * difference_probability(keys_per_range)
+        * (5.0 + 2.0 + 32.0 * (keys_per_range + 1.0));
     // The request for a record, the record with its key and value, and its share of the message overhead.
     let record = 1.0 + 1.0 + 17.0 + 1.0 + 19.0 + VALUE.len() as f64;
-    bytes + differ * (7.0 + 8.0 + record + 1.0)
+    bytes + differing_keys * (7.0 + 8.0 + record + 1.0)
 }
 
 fn format_bytes(bytes: f64) -> String {
@@ -223,19 +229,19 @@ fn main() {
     println!("\n{keys} keys in {SAMPLE_SLOTS} slots");
     // The slots are not adjacent, so each is a separate range. The first session reveals the number of
     // portions.
-    let sample = Shape { portions: 0.0, in_range: keys as f64 / SAMPLE_SLOTS as f64 };
+    let sample = SessionShape { portions: 0.0, keys_per_range: keys as f64 / SAMPLE_SLOTS as f64 };
     measure(keys, sampled_key, &sampled_slots(), sample);
     println!("\n| differing keys of 1,000,000,000 | predicted bytes | per differing row |");
     println!("|---|---|---|");
-    for share in [0.0, 1e-5, 1e-3, 0.1] {
-        let (keys, differ) = (1e9, 1e9 * share);
-        let bytes = model(keys, differ, shape(keys));
-        let each = if differ == 0.0 { "-".into() } else { format_bytes(bytes / differ) };
-        println!("| {differ} | {} | {each} |", format_bytes(bytes));
+    for differing_fraction in [0.0, 1e-5, 1e-3, 0.1] {
+        let (keys, differing_keys) = (1e9, 1e9 * differing_fraction);
+        let bytes = predicted_bytes(keys, differing_keys, shape(keys));
+        let per_row = if differing_keys == 0.0 { "-".into() } else { format_bytes(bytes / differing_keys) };
+        println!("| {differing_keys} | {} | {per_row} |", format_bytes(bytes));
     }
 }
 
-fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: Shape) {
+fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: SessionShape) {
     let mut pair = Pair::new(keys, key);
     let started = Instant::now();
     assert_eq!(pair.digests()[0], pair.digests()[1]);
@@ -245,11 +251,12 @@ fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: Shape)
     );
     println!("|---|---|---|---|---|---|---|---|");
     for (round, per_million) in [0u64, 10, 1_000, 100_000].into_iter().enumerate() {
-        let differ = keys * per_million / 1_000_000;
-        let stride = keys.checked_div(differ).unwrap_or(1);
+        let differing_keys = keys * per_million / 1_000_000;
+        let stride = keys.checked_div(differing_keys).unwrap_or(1);
         // Each node has the newer version of half of the differing keys.
         for node in [0u64, 1] {
-            let numbers = (0..differ).filter(|number| number % 2 == node).map(|number| number * stride);
+            let numbers =
+                (0..differing_keys).filter(|number| number % 2 == node).map(|number| number * stride);
             pair.put(node as usize, numbers, 10 + round as u64);
         }
         let cost = pair.run_session(slots);
@@ -257,20 +264,24 @@ fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: Shape)
         if shape.portions == 0.0 {
             shape.portions = (cost.messages / 3) as f64;
         }
-        let model = model(keys as f64, differ as f64, shape);
-        let ratio = if differ == 0 { "-".into() } else { format!("{:.3}", cost.rows as f64 / differ as f64) };
+        let predicted_bytes = predicted_bytes(keys as f64, differing_keys as f64, shape);
+        let ratio = if differing_keys == 0 {
+            "-".into()
+        } else {
+            format!("{:.3}", cost.rows as f64 / differing_keys as f64)
+        };
         println!(
-            "| {differ} ({} %) | {} | {} | {} | {} | {ratio} | {} ({:+.0} %) | {:.1} |",
+            "| {differing_keys} ({} %) | {} | {} | {} | {} | {ratio} | {} ({:+.0} %) | {:.1} |",
             per_million as f64 / 1e4,
             format_bytes(cost.bytes as f64),
             cost.messages,
             cost.keys_listed,
             cost.rows,
-            format_bytes(model),
-            (model / cost.bytes as f64 - 1.0) * 100.0,
+            format_bytes(predicted_bytes),
+            (predicted_bytes / cost.bytes as f64 - 1.0) * 100.0,
             cost.elapsed.as_secs_f64()
         );
-        let error = model / cost.bytes as f64 - 1.0;
-        assert!(differ < 1_000 || error.abs() <= MODEL_ERROR_MAX, "the model is off by {error}");
+        let error = predicted_bytes / cost.bytes as f64 - 1.0;
+        assert!(differing_keys < 1_000 || error.abs() <= MODEL_ERROR_MAX, "the model is off by {error}");
     }
 }

@@ -69,7 +69,7 @@ pub const STATUS_INTERVAL_MS: u64 = 250;
 /// Minimum interval between two statuses, in milliseconds.
 const STATUS_INTERVAL_MS_MIN: u64 = 20;
 /// How long a node counts as reachable after its last status, in milliseconds.
-pub const ALIVE_MS: u64 = 2_000;
+pub const REACHABLE_MS: u64 = 2_000;
 
 /// The bootstrap state machine of a node that does not belong to a cluster yet.
 #[derive(Debug)]
@@ -88,13 +88,13 @@ pub struct Bootstrap {
     skipped_until: BTreeMap<NodeId, MonoMicros>,
     settling: Settling,
     seq: u64,
-    status_at: Option<MonoMicros>,
+    status_sent_at: Option<MonoMicros>,
     /// Whether the last status sent is out of date.
     is_status_stale: bool,
     is_done: bool,
     /// Whether the node has lost its disk and is reclaiming its membership under the incarnation now in
     /// `options`.
-    is_returning: bool,
+    is_rejoining: bool,
     /// Makes this node propose even if it does not have the lowest ID. The simulation uses this to create
     /// competing proposers, since complete views always select a single one.
     #[cfg(test)]
@@ -124,10 +124,10 @@ impl Bootstrap {
             skipped_until: BTreeMap::new(),
             settling: Settling::default(),
             seq: 0,
-            status_at: None,
+            status_sent_at: None,
             is_status_stale: true,
             is_done: false,
-            is_returning: false,
+            is_rejoining: false,
             #[cfg(test)]
             is_competing_proposer: false,
         };
@@ -149,9 +149,9 @@ impl Bootstrap {
             return;
         }
         match event {
-            BootstrapEvent::SeedResolved { seed, node } => self.resolve(seed, Some(node)),
-            BootstrapEvent::SeedIsSelf { seed } => self.resolve(seed, Some(self.options.member.id)),
-            BootstrapEvent::SeedLost { seed } => self.resolve(seed, None),
+            BootstrapEvent::SeedResolved { seed, node } => self.set_seed_node(seed, Some(node)),
+            BootstrapEvent::SeedIsSelf { seed } => self.set_seed_node(seed, Some(self.options.member.id)),
+            BootstrapEvent::SeedLost { seed } => self.set_seed_node(seed, None),
             BootstrapEvent::Message { from, message } => self.handle_message(now, from, message, effects),
             BootstrapEvent::Tick => {}
         }
@@ -173,7 +173,7 @@ impl Bootstrap {
         }
         let me = self.options.member.id;
         match self.core(now) {
-            Err(missing) => missing,
+            Err(reason) => reason,
             Ok(None) => WaitReason::Invitation,
             Ok(Some(core)) => match core.first() {
                 Some(&lowest) if lowest != me => WaitReason::Proposal { from: lowest },
@@ -182,7 +182,7 @@ impl Bootstrap {
         }
     }
 
-    fn resolve(&mut self, seed: usize, node: Option<NodeId>) {
+    fn set_seed_node(&mut self, seed: usize, node: Option<NodeId>) {
         if let Some(seed) = self.seeds.get_mut(seed)
             && seed.node != node
         {
@@ -205,9 +205,9 @@ impl Bootstrap {
                 }
             }
             BootstrapMessage::Propose { ballot, addr, replication_factor } => {
-                let is_ours =
+                let is_valid =
                     ballot.proposer == from && replication_factor == self.options.replication_factor;
-                if is_ours && !self.view.has_aborted(&ballot) {
+                if is_valid && !self.view.has_aborted(&ballot) {
                     self.handle_proposal(now, Promise { ballot, addr }, effects);
                 }
             }
@@ -275,16 +275,16 @@ impl Bootstrap {
         let id = self.options.member.id;
         let recorded = topology.members.get(&id).map_or(0, |member| member.incarnation);
         let requested = self.options.member.incarnation;
-        if self.is_returning && recorded == requested {
+        if self.is_rejoining && recorded == requested {
             return self.join(topology, true, effects);
         }
-        if self.is_returning && recorded > requested {
+        if self.is_rejoining && recorded > requested {
             // Another process has claimed this node ID in the meantime.
             return effects.push(BootstrapEffect::Rejected(AdmissionError::IdInUse { id }));
         }
-        if !self.is_returning {
+        if !self.is_rejoining {
             self.end_attempt(now);
-            self.is_returning = true;
+            self.is_rejoining = true;
             self.options.member.incarnation = requested.max(recorded + 1);
         }
         self.request_admission(from, effects);
@@ -319,25 +319,25 @@ impl Bootstrap {
 
     /// Broadcasts this node's status, and requests connections to all known fresh nodes.
     fn announce(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
-        let pause_ms = if self.is_status_stale { STATUS_INTERVAL_MS_MIN } else { STATUS_INTERVAL_MS };
-        if self.status_at.is_some_and(|at| now.micros_since(at) < pause_ms * 1_000) {
+        let interval_ms = if self.is_status_stale { STATUS_INTERVAL_MS_MIN } else { STATUS_INTERVAL_MS };
+        if self.status_sent_at.is_some_and(|at| now.micros_since(at) < interval_ms * 1_000) {
             return;
         }
         self.is_status_stale = false;
-        self.status_at = Some(now);
+        self.status_sent_at = Some(now);
         self.view.drop_stale(now);
         self.skipped_until.retain(|_, until| *until > now);
         let me = self.options.member.id;
         let status = self.status(now);
         let mut to: BTreeSet<NodeId> = self.seeds.iter().filter_map(|seed| seed.node).collect();
         let mut dial_targets: BTreeMap<NodeId, Endpoint> = BTreeMap::new();
-        for peer_status in self.view.all_alive(now) {
+        for peer_status in self.view.recent_statuses(now) {
             dial_targets.extend(peer_status.reachable.iter().cloned());
         }
         if let Some(Promise { ballot, addr }) = &self.promise {
             dial_targets.entry(ballot.proposer).or_insert_with(|| addr.clone());
         }
-        for peer_status in self.view.all_alive(now) {
+        for peer_status in self.view.recent_statuses(now) {
             dial_targets.insert(peer_status.member.id, peer_status.member.peer_addr.clone());
         }
         to.extend(self.view.nodes().chain(dial_targets.keys().copied()));
@@ -352,7 +352,7 @@ impl Bootstrap {
 
     fn status(&mut self, now: MonoMicros) -> BootstrapStatus {
         self.seq += 1;
-        let reachable = self.view.all_alive(now);
+        let reachable = self.view.recent_statuses(now);
         BootstrapStatus {
             member: self.options.member.clone(),
             seq: self.seq,
@@ -370,7 +370,7 @@ impl Bootstrap {
     /// The fresh nodes outside the core that are also invited to the new cluster.
     fn optional_nodes(&self, now: MonoMicros, core: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         self.view
-            .all_alive(now)
+            .recent_statuses(now)
             .filter(|status| status.replication_factor == self.options.replication_factor)
             .map(|status| status.member.id)
             .filter(|node| !core.contains(node) && !self.skipped_until.contains_key(node))

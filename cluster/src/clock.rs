@@ -84,7 +84,7 @@ impl HybridClock {
     /// The reply to a peer's clock probe at `mono`. `wall_us` is the system's wall clock, in microseconds
     /// since the Unix epoch.
     pub fn reading(&self, mono: MonoMicros, wall_us: u64) -> ClockReading {
-        ClockReading { wall_us, time_us: self.is_trusted().then(|| self.time_us(mono)) }
+        ClockReading { wall_us, agreed_time_us: self.is_trusted().then(|| self.time_us(mono)) }
     }
 
     fn time_us(&self, mono: MonoMicros) -> u64 {
@@ -123,7 +123,7 @@ impl HybridClock {
     /// # Panics
     /// In the year 10889, when 48 bits of milliseconds are exhausted: a timestamp must never repeat.
     pub fn stamp(&self, wall: UnixMillis) -> Hlc {
-        self.stamp_from(Hlc::from_millis(wall.0))
+        self.stamp_at_least(Hlc::from_millis(wall.0))
     }
 
     /// Like [`stamp`](HybridClock::stamp), but with microsecond precision if `now` comes from [this
@@ -135,12 +135,12 @@ impl HybridClock {
         const COUNTS_PER_MICROSECOND: u64 = (1 << 16) / 1_000;
         let (time_us, start) = (self.time_us(now.mono), Hlc::from_millis(now.wall.0));
         let is_from_this_clock = time_us / 1_000 == now.wall.0;
-        self.stamp_from(Hlc(
+        self.stamp_at_least(Hlc(
             start.0 + if is_from_this_clock { time_us % 1_000 * COUNTS_PER_MICROSECOND } else { 0 }
         ))
     }
 
-    fn stamp_from(&self, minimum: Hlc) -> Hlc {
+    fn stamp_at_least(&self, minimum: Hlc) -> Hlc {
         debug_assert!(self.is_trusted(), "timestamp requested before the wall clock is trusted");
         self.advance(minimum)
     }
@@ -181,8 +181,8 @@ impl HybridClock {
         if remote <= self.now() {
             return Ok(());
         }
-        let start_ms = wall.0.max(self.majority_ms.load(Ordering::Relaxed));
-        if remote.millis().saturating_sub(start_ms) > self.drift_ms_max {
+        let reference_ms = wall.0.max(self.majority_ms.load(Ordering::Relaxed));
+        if remote.millis().saturating_sub(reference_ms) > self.drift_ms_max {
             let ahead_ms = remote.millis().saturating_sub(wall.0);
             return Err(ClockDrift { ahead_ms, allowed_ms: self.drift_ms_max });
         }
@@ -208,8 +208,8 @@ impl HybridClock {
     ///
     /// Called at startup with the durable high-water mark, so that timestamps cannot regress if the wall
     /// clock was set back while the node was down.
-    pub fn raise_to(&self, mark: Hlc) {
-        self.last.fetch_max(mark.0, Ordering::AcqRel);
+    pub fn raise_to(&self, minimum: Hlc) {
+        self.last.fetch_max(minimum.0, Ordering::AcqRel);
     }
 
     /// How far the HLC is ahead of `wall`, in milliseconds. Beyond the allowed drift, peers reject this
@@ -244,9 +244,9 @@ mod tests {
         clock.set_offset(5_000_000);
         assert_eq!(clock.at(mono), Now { mono, wall: UnixMillis(5_002) });
         assert_eq!(clock.stamp_at(clock.at(MonoMicros(2_750))), Hlc((5_002 << 16) + 750 * 65));
-        assert_eq!(clock.reading(mono, 7), ClockReading { wall_us: 7, time_us: Some(5_002_000) });
+        assert_eq!(clock.reading(mono, 7), ClockReading { wall_us: 7, agreed_time_us: Some(5_002_000) });
         clock.set_trusted(false);
-        assert_eq!(clock.reading(mono, 7).time_us, None);
+        assert_eq!(clock.reading(mono, 7).agreed_time_us, None);
     }
 
     #[test]
@@ -358,9 +358,9 @@ mod tests {
                         greatest = Some(stamp);
                     }
                     Step::Observe { remote, wall } => {
-                        let is_passed = Some(Hlc(remote)) <= greatest;
+                        let is_in_the_past = Some(Hlc(remote)) <= greatest;
                         let is_accepted = clock.observe(Hlc(remote), UnixMillis(wall)).is_ok();
-                        prop_assert_eq!(is_accepted, is_passed || Hlc(remote).millis() <= wall + 500);
+                        prop_assert_eq!(is_accepted, is_in_the_past || Hlc(remote).millis() <= wall + 500);
                         greatest = if is_accepted { greatest.max(Some(Hlc(remote))) } else { greatest };
                     }
                     Step::Raise { mark } => {

@@ -19,7 +19,7 @@ use gyre_storage::{EvictionSample, MeasureRequest, MeasuredPage, PREFIX_END, Slo
 use crate::time::{MonoMicros, Now};
 
 /// One in this many sampled keys is evicted, or more if the excess is large.
-const SAMPLES: u64 = 5;
+const SAMPLES_PER_VICTIM: u64 = 5;
 /// A round evicts until `limit / HEADROOM_DIVISOR` bytes are free.
 const HEADROOM_DIVISOR: u64 = 10;
 /// Writes trigger a round only after `limit / WRITE_TRIGGER_DIVISOR` bytes have been written, however close
@@ -116,7 +116,7 @@ pub struct DataLimit {
     /// Number of client databases. Keys in databases from this index up are internal and never evicted.
     pub databases: usize,
     /// Memory for access tracking, in bytes.
-    pub usage_bytes: usize,
+    pub access_tracking_bytes: usize,
 }
 
 /// Eviction statistics.
@@ -140,11 +140,11 @@ pub struct Evictor {
     /// The ring position at which sampling resumes.
     cursor: u64,
     /// Total bytes written by the store when the last round started.
-    written: u64,
+    written_at_round_start: u64,
     /// Estimated data size after the last round, assuming that the other replicas evict their share.
     remaining_bytes: u64,
     /// The latest start of the next round; `None` means immediately.
-    due: Option<MonoMicros>,
+    next_round_at: Option<MonoMicros>,
     status: EvictionStatus,
 }
 
@@ -161,7 +161,7 @@ struct Round {
     /// Number of ring positions (row key prefixes) that the sampling cursor has passed.
     prefixes_scanned: u64,
     /// Total size of this round's victims.
-    freed: u64,
+    freed_bytes: u64,
 }
 
 impl Evictor {
@@ -171,22 +171,23 @@ impl Evictor {
         &mut self,
         now: Now,
         limit: DataLimit,
-        written: u64,
+        bytes_written: u64,
         primary_slots: impl FnOnce() -> SlotSet,
     ) -> Option<MeasureRequest> {
         if self.is_waiting {
             return None;
         }
         if limit != self.limit {
-            (self.limit, self.round, self.due) = (limit, None, None);
+            (self.limit, self.round, self.next_round_at) = (limit, None, None);
             self.status.is_over_limit &= limit.bytes > 0;
             self.status.bytes = 0;
         }
         let headroom =
             limit.bytes.saturating_sub(self.remaining_bytes).max(limit.bytes / WRITE_TRIGGER_DIVISOR);
-        let is_due = written - self.written > headroom || self.due.is_none_or(|due| due <= now.mono);
+        let is_due = bytes_written - self.written_at_round_start > headroom
+            || self.next_round_at.is_none_or(|next_round_at| next_round_at <= now.mono);
         if self.round.is_none() && limit.bytes > 0 && is_due {
-            self.written = written;
+            self.written_at_round_start = bytes_written;
             let (started_at, primary_slots) = (now.mono, primary_slots());
             self.round = Some(Round {
                 started_at,
@@ -196,7 +197,7 @@ impl Evictor {
                 primary_bytes: 0,
                 persistent_bytes: 0,
                 prefixes_scanned: 0,
-                freed: 0,
+                freed_bytes: 0,
             });
         }
         let round = self.round.as_ref()?;
@@ -221,7 +222,7 @@ impl Evictor {
     ) -> Vec<EvictionSample> {
         self.is_waiting = false;
         let (Some(mut round), Some(page), true) = (self.round.take(), page, limit == self.limit) else {
-            self.due = Some(now + PAUSE_MIN);
+            self.next_round_at = Some(now + PAUSE_MIN);
             return Vec::new();
         };
         if round.measure_cursor.is_some() {
@@ -239,7 +240,7 @@ impl Evictor {
         let victims = round.select_victims(limit, page.samples);
         self.is_waiting = !victims.is_empty();
         if round.measure_cursor.is_some()
-            || round.freed < round.share(limit) && round.prefixes_scanned < PREFIX_END
+            || round.freed_bytes < round.bytes_to_free(limit) && round.prefixes_scanned < PREFIX_END
         {
             self.round = Some(round);
         } else {
@@ -261,23 +262,23 @@ impl Evictor {
     }
 
     fn finish_round(&mut self, now: MonoMicros, round: &Round) {
-        let is_above = round.bytes > self.limit.bytes;
+        let is_above_limit = round.bytes > self.limit.bytes;
         self.remaining_bytes =
-            round.bytes.saturating_sub(scale(round.bytes, round.freed, round.primary_bytes));
+            round.bytes.saturating_sub(scale(round.bytes, round.freed_bytes, round.primary_bytes));
         self.status.is_over_limit = match self.limit.policy {
-            EvictionPolicy::NoEviction => is_above,
+            EvictionPolicy::NoEviction => is_above_limit,
             EvictionPolicy::Volatile(_) => round.persistent_bytes > self.limit.bytes,
             EvictionPolicy::AllKeys(_) => false,
         };
-        let pause =
-            now.since(round.started_at) * if is_above { PAUSE_FACTOR_ABOVE_LIMIT } else { PAUSE_FACTOR };
-        self.due = Some(now + pause.max(PAUSE_MIN));
+        let pause = now.since(round.started_at)
+            * if is_above_limit { PAUSE_FACTOR_ABOVE_LIMIT } else { PAUSE_FACTOR };
+        self.next_round_at = Some(now + pause.max(PAUSE_MIN));
     }
 }
 
 impl Round {
     /// This node's share of the bytes to free.
-    fn share(&self, limit: DataLimit) -> u64 {
+    fn bytes_to_free(&self, limit: DataLimit) -> u64 {
         let excess = self.bytes.saturating_sub(limit.bytes - limit.bytes / HEADROOM_DIVISOR);
         if limit.policy == EvictionPolicy::NoEviction {
             0
@@ -288,24 +289,27 @@ impl Round {
 
     /// Selects the victims among `samples`.
     fn select_victims(&mut self, limit: DataLimit, mut samples: Vec<EvictionSample>) -> Vec<EvictionSample> {
-        let (share, sampled) = (self.share(limit), samples.iter().map(|sample| sample.bytes).sum::<u64>());
+        let (bytes_to_free, sampled_bytes) =
+            (self.bytes_to_free(limit), samples.iter().map(|sample| sample.bytes).sum::<u64>());
         samples
             .retain(|sample| usize::from(sample.db) < limit.databases && limit.policy.rank(sample).is_some());
         samples.sort_by_key(|sample| limit.policy.rank(sample));
-        let default_quota = samples.iter().map(|sample| sample.bytes).sum::<u64>().div_ceil(SAMPLES);
+        let default_quota =
+            samples.iter().map(|sample| sample.bytes).sum::<u64>().div_ceil(SAMPLES_PER_VICTIM);
         // Evict enough to free this node's share in one pass around the ring.
-        let freed_target =
-            share.min(self.freed + default_quota.max(scale(share, sampled, self.primary_bytes)));
+        let freed_target = bytes_to_free.min(
+            self.freed_bytes + default_quota.max(scale(bytes_to_free, sampled_bytes, self.primary_bytes)),
+        );
         samples.retain(|sample| {
-            let is_evicted = self.freed < freed_target;
-            self.freed += if is_evicted { sample.bytes } else { 0 };
+            let is_evicted = self.freed_bytes < freed_target;
+            self.freed_bytes += if is_evicted { sample.bytes } else { 0 };
             is_evicted
         });
         // If a large key is evicted anyway, smaller ones can be kept.
         samples.reverse();
         samples.retain(|sample| {
-            let is_kept = self.freed - sample.bytes >= share;
-            self.freed -= if is_kept { sample.bytes } else { 0 };
+            let is_kept = self.freed_bytes - sample.bytes >= bytes_to_free;
+            self.freed_bytes -= if is_kept { sample.bytes } else { 0 };
             !is_kept
         });
         samples

@@ -54,10 +54,10 @@ pub struct FrameLimits {
 
 impl FrameLimits {
     /// Whether a message of `total` bytes may be opened, given the sizes of the `open` messages.
-    fn allow(&self, open: impl Iterator<Item = usize> + Clone, total: usize) -> bool {
-        let longest = open.clone().max().unwrap_or(0).max(total);
-        let all = open.clone().sum::<usize>() + total;
-        open.count() < self.streams_max && all - longest <= self.concurrent_bytes_max
+    fn can_open(&self, open: impl Iterator<Item = usize> + Clone, total: usize) -> bool {
+        let largest = open.clone().max().unwrap_or(0).max(total);
+        let total_open_bytes = open.clone().sum::<usize>() + total;
+        open.count() < self.streams_max && total_open_bytes - largest <= self.concurrent_bytes_max
     }
 }
 
@@ -120,13 +120,13 @@ pub struct ChunkedMessage<B> {
 
 impl<B: AsRef<[u8]>> ChunkedMessage<B> {
     /// The message size, in bytes.
-    pub fn total(&self) -> usize {
+    pub fn total_bytes(&self) -> usize {
         self.head.len() + self.body.as_ref().len()
     }
 
     /// The number of bytes not yet written.
     pub fn remaining(&self) -> usize {
-        self.total() - self.sent
+        self.total_bytes() - self.sent
     }
 
     /// The `head` that was passed to [`FrameWriter::begin`].
@@ -143,7 +143,7 @@ impl FrameWriter {
 
     /// Appends a single-frame message whose payload is the concatenation of `parts`. It must not [need
     /// chunks](FrameWriter::needs_chunks).
-    pub fn message(kind: u8, hlc: Hlc, parts: &[&[u8]], outbox: &mut Vec<u8>) {
+    pub fn write_message(kind: u8, hlc: Hlc, parts: &[&[u8]], outbox: &mut Vec<u8>) {
         let total: usize = parts.iter().map(|part| part.len()).sum();
         debug_assert!(!FrameWriter::needs_chunks(total), "a message larger than one frame must be chunked");
         outbox.reserve(FRAME_HEADER_BYTES + total);
@@ -164,7 +164,7 @@ impl FrameWriter {
     /// Whether a chunked message of `total` bytes may [begin](FrameWriter::begin) now. If not, retry after
     /// another message has finished.
     pub fn can_begin(&self, total: usize) -> bool {
-        self.limits.allow(self.open.iter().copied(), total)
+        self.limits.can_open(self.open.iter().copied(), total)
     }
 
     /// Opens a chunked message whose payload is `head` followed by `body`. Its chunks may be interleaved with
@@ -172,7 +172,7 @@ impl FrameWriter {
     pub fn begin<B: AsRef<[u8]>>(&mut self, kind: u8, head: Vec<u8>, body: B) -> ChunkedMessage<B> {
         self.next_stream = self.next_stream.wrapping_add(1);
         let message = ChunkedMessage { kind, stream: self.next_stream, head, body, sent: 0 };
-        self.open.push(message.total());
+        self.open.push(message.total_bytes());
         message
     }
 
@@ -183,7 +183,7 @@ impl FrameWriter {
         hlc: Hlc,
         outbox: &mut Vec<u8>,
     ) -> bool {
-        let total = message.total();
+        let total = message.total_bytes();
         let chunk_bytes = write_chunk_header(message.kind, hlc, message.stream, message.sent, total, outbox);
         let (start, end) = (message.sent, message.sent + chunk_bytes);
         let head_len = message.head.len();
@@ -192,17 +192,17 @@ impl FrameWriter {
         outbox.extend_from_slice(body.unwrap_or_default());
         message.sent = end;
         let is_last = end == total;
-        if is_last && let Some(at) = self.open.iter().position(|open| *open == total) {
-            self.open.swap_remove(at);
+        if is_last && let Some(index) = self.open.iter().position(|open| *open == total) {
+            self.open.swap_remove(index);
         }
         is_last
     }
 }
 
 /// Appends a frame header.
-fn write_header(payload: usize, kind: u8, flags: u8, hlc: Hlc, outbox: &mut Vec<u8>) {
+fn write_header(payload_bytes: usize, kind: u8, flags: u8, hlc: Hlc, outbox: &mut Vec<u8>) {
     // A payload is at most FRAME_BYTES_MAX.
-    let length = u32::try_from(payload).unwrap_or(u32::MAX);
+    let length = u32::try_from(payload_bytes).unwrap_or(u32::MAX);
     outbox.extend_from_slice(&length.to_le_bytes());
     outbox.extend_from_slice(&[kind, flags]);
     outbox.extend_from_slice(&hlc.0.to_le_bytes());
@@ -304,19 +304,19 @@ impl Reassembler {
                 let payload = Cow::Borrowed(frame.payload);
                 Ok(Some(IncomingMessage { kind: frame.kind, hlc: frame.hlc, payload }))
             }
-            flags if flags & CHUNK != 0 && flags & !(CHUNK | FIRST | LAST) == 0 => self.chunk(frame),
+            flags if flags & CHUNK != 0 && flags & !(CHUNK | FIRST | LAST) == 0 => self.handle_chunk(frame),
             _ => Err(FrameError::Malformed { reason: "unknown flags" }),
         }
     }
 
-    fn chunk<'a>(&mut self, frame: &Frame<'a>) -> Result<Option<IncomingMessage<'a>>, FrameError> {
-        const SHORT: FrameError = FrameError::Malformed { reason: "a chunk shorter than its header" };
-        let (stream, rest) = frame.payload.split_first_chunk().ok_or(SHORT)?;
+    fn handle_chunk<'a>(&mut self, frame: &Frame<'a>) -> Result<Option<IncomingMessage<'a>>, FrameError> {
+        const TOO_SHORT: FrameError = FrameError::Malformed { reason: "a chunk shorter than its header" };
+        let (stream, rest) = frame.payload.split_first_chunk().ok_or(TOO_SHORT)?;
         let stream = u32::from_le_bytes(*stream);
         let found = self.open.iter().position(|open| open.stream == stream);
         let (index, bytes) = match (frame.flags & FIRST != 0, found) {
             (true, None) => {
-                let (total, bytes) = rest.split_first_chunk().ok_or(SHORT)?;
+                let (total, bytes) = rest.split_first_chunk().ok_or(TOO_SHORT)?;
                 self.open(stream, frame.kind, u64::from_le_bytes(*total))?;
                 (self.open.len() - 1, bytes)
             }
@@ -328,11 +328,11 @@ impl Reassembler {
         if frame.flags & LAST == 0 {
             return Ok(None);
         }
-        let done = self.open.swap_remove(index);
-        if done.bytes.len() != done.total {
+        let complete = self.open.swap_remove(index);
+        if complete.bytes.len() != complete.total {
             return Err(FrameError::Malformed { reason: "a message shorter than announced" });
         }
-        Ok(Some(IncomingMessage { kind: done.kind, hlc: frame.hlc, payload: Cow::Owned(done.bytes) }))
+        Ok(Some(IncomingMessage { kind: complete.kind, hlc: frame.hlc, payload: Cow::Owned(complete.bytes) }))
     }
 
     fn open(&mut self, stream: u32, kind: u8, total: u64) -> Result<(), FrameError> {
@@ -341,7 +341,7 @@ impl Reassembler {
             .ok()
             .filter(|&total| total <= allowed)
             .ok_or(FrameError::MessageTooLong { bytes: total, allowed })?;
-        if !self.limits.allow(self.open.iter().map(|open| open.total), total) {
+        if !self.limits.can_open(self.open.iter().map(|open| open.total), total) {
             return Err(FrameError::OpenLimitExceeded);
         }
         self.open.push(OpenMessage { stream, kind, total, bytes: Vec::new() });
@@ -359,8 +359,8 @@ impl OpenMessage {
         }
         if length > self.bytes.capacity() {
             let should_preallocate = self.total / PREALLOCATE_DIVISOR <= length;
-            let grown = if should_preallocate { self.total } else { length.max(self.bytes.len() * 2) };
-            self.bytes.reserve_exact(grown - self.bytes.len());
+            let capacity = if should_preallocate { self.total } else { length.max(self.bytes.len() * 2) };
+            self.bytes.reserve_exact(capacity - self.bytes.len());
         }
         self.bytes.extend_from_slice(bytes);
         Ok(())

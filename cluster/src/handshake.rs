@@ -188,12 +188,12 @@ pub struct HandshakeProgress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     /// The acceptor's initial state. `workers` is its number of client workers.
-    AwaitsHello {
+    AwaitingHello {
         workers: u16,
     },
-    AwaitsChallenge,
-    AwaitsProof,
-    AwaitsWelcome,
+    AwaitingChallenge,
+    AwaitingProof,
+    AwaitingWelcome,
     Finished,
 }
 
@@ -227,7 +227,7 @@ impl Handshake {
         nonce: Nonce,
         out: &mut Vec<u8>,
     ) -> Handshake {
-        let mut handshake = Handshake::new(own, worker, secret, nonce, State::AwaitsChallenge);
+        let mut handshake = Handshake::new(own, worker, secret, nonce, State::AwaitingChallenge);
         handshake.own.encode(&mut handshake.hello);
         put_message(HELLO, &handshake.hello, out);
         handshake
@@ -237,7 +237,7 @@ impl Handshake {
     /// [partner](partner_worker) among this node's `workers` client workers. `nonce` must be fresh random
     /// bytes.
     pub fn accept(own: &NodeIdentity, workers: u16, secret: &ClusterSecret, nonce: Nonce) -> Handshake {
-        Handshake::new(own, 0, secret, nonce, State::AwaitsHello { workers })
+        Handshake::new(own, 0, secret, nonce, State::AwaitingHello { workers })
     }
 
     /// Also accepts a proof of the secret `other`, unless it is empty.
@@ -313,19 +313,19 @@ impl Handshake {
         out: &mut Vec<u8>,
     ) -> Result<bool, HandshakeError> {
         match (self.state, kind) {
-            (State::AwaitsHello { workers }, HELLO) => self.hello(workers, payload, known_incarnation, out),
-            (State::AwaitsChallenge, CHALLENGE) => self.challenge(payload, known_incarnation, out),
-            (State::AwaitsProof, PROOF) => self.handle_proof(payload, out),
-            (State::AwaitsWelcome, WELCOME) => {
+            (State::AwaitingHello { workers }, HELLO) => self.hello(workers, payload, known_incarnation, out),
+            (State::AwaitingChallenge, CHALLENGE) => self.challenge(payload, known_incarnation, out),
+            (State::AwaitingProof, PROOF) => self.handle_proof(payload, out),
+            (State::AwaitingWelcome, WELCOME) => {
                 self.verify(Role::Acceptor, payload)?;
                 self.state = State::Finished;
                 Ok(true)
             }
-            (State::AwaitsWelcome, TAKEN) => {
+            (State::AwaitingWelcome, TAKEN) => {
                 self.verify(Role::Rejecter, payload)?;
                 Err(HandshakeError::IdInUse { id: self.own.identity.node })
             }
-            (State::AwaitsWelcome, REFUSED) => Err(HandshakeError::WrongSecret),
+            (State::AwaitingWelcome, REFUSED) => Err(HandshakeError::WrongSecret),
             _ => Err(HandshakeError::Malformed),
         }
     }
@@ -351,7 +351,7 @@ impl Handshake {
         put_message(CHALLENGE, &self.challenge, out);
         // The incarnation known to the dialer arrives with its proof.
         self.check_peer(theirs, version, 0)?;
-        self.state = State::AwaitsProof;
+        self.state = State::AwaitingProof;
         Ok(false)
     }
 
@@ -375,7 +375,7 @@ impl Handshake {
         let mut proof = self.incarnation_seen_by_dialer.to_le_bytes().to_vec();
         proof.extend_from_slice(&self.proof(Role::Dialer).finalize().into_bytes());
         put_message(PROOF, &proof, out);
-        self.state = State::AwaitsWelcome;
+        self.state = State::AwaitingWelcome;
         Ok(false)
     }
 
@@ -430,8 +430,8 @@ impl Handshake {
             let ours = ours.cluster_name.clone();
             return Err(HandshakeError::OtherClusterName { ours, theirs: theirs.cluster_name });
         }
-        let is_one_fresh = theirs.cluster_id == 0 || ours.cluster_id == 0;
-        if !is_one_fresh && theirs.cluster_id != ours.cluster_id {
+        let is_either_fresh = theirs.cluster_id == 0 || ours.cluster_id == 0;
+        if !is_either_fresh && theirs.cluster_id != ours.cluster_id {
             let (ours, theirs) = (ours.cluster_id, theirs.cluster_id);
             return Err(HandshakeError::OtherClusterId { ours, theirs });
         }

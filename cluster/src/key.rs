@@ -10,7 +10,7 @@ const INLINE_BYTES: usize = 62;
 pub struct KeyBuf {
     db: u8,
     position: u64,
-    bytes: Bytes,
+    bytes: KeyBytes,
     projection: ProjectionBuf,
 }
 
@@ -22,7 +22,7 @@ enum ProjectionBuf {
 }
 
 #[derive(Clone, Debug)]
-enum Bytes {
+enum KeyBytes {
     Inline { len: u8, bytes: [u8; INLINE_BYTES] },
     Heap(Box<[u8]>),
 }
@@ -39,9 +39,9 @@ impl KeyBuf {
         let bytes = match (inline.get_mut(..key.key.len()), u8::try_from(key.key.len())) {
             (Some(target), Ok(len)) => {
                 target.copy_from_slice(key.key);
-                Bytes::Inline { len, bytes: inline }
+                KeyBytes::Inline { len, bytes: inline }
             }
-            _ => Bytes::Heap(key.key.into()),
+            _ => KeyBytes::Heap(key.key.into()),
         };
         let projection = match key.projection {
             Projection::Whole => ProjectionBuf::Whole,
@@ -59,8 +59,8 @@ impl KeyBuf {
 
     pub fn key(&self) -> KeyRef<'_> {
         let key = match &self.bytes {
-            Bytes::Inline { len, bytes } => bytes.get(..usize::from(*len)).unwrap_or_default(),
-            Bytes::Heap(bytes) => bytes,
+            KeyBytes::Inline { len, bytes } => bytes.get(..usize::from(*len)).unwrap_or_default(),
+            KeyBytes::Heap(bytes) => bytes,
         };
         let projection = match &self.projection {
             ProjectionBuf::Whole => Projection::Whole,

@@ -20,7 +20,7 @@ const REFRESH_SAMPLES: u64 = 64;
 #[derive(Clone, Debug)]
 pub struct LatencyEstimator {
     recent: Histogram,
-    total: u64,
+    sample_count: u64,
     /// The estimate as of the last multiple of [`REFRESH_SAMPLES`] samples. Cached because every read uses
     /// it.
     p99: Option<u64>,
@@ -28,7 +28,7 @@ pub struct LatencyEstimator {
 
 impl Default for LatencyEstimator {
     fn default() -> Self {
-        LatencyEstimator { recent: Histogram::with_config(&HISTOGRAM_CONFIG), total: 0, p99: None }
+        LatencyEstimator { recent: Histogram::with_config(&HISTOGRAM_CONFIG), sample_count: 0, p99: None }
     }
 }
 
@@ -38,14 +38,14 @@ impl LatencyEstimator {
         self.recent
             .increment(micros.min(u64::from(u32::MAX)))
             .expect("the histogram covers the range of u32");
-        self.total += 1;
-        if self.total >= WINDOW_SAMPLES {
+        self.sample_count += 1;
+        if self.sample_count >= WINDOW_SAMPLES {
             self.recent.as_mut_slice().iter_mut().for_each(|count| *count /= 2);
-            self.total = self.recent.as_slice().iter().sum();
+            self.sample_count = self.recent.as_slice().iter().sum();
         }
-        if self.total.is_multiple_of(REFRESH_SAMPLES) {
+        if self.sample_count.is_multiple_of(REFRESH_SAMPLES) {
             let bucket = self.recent.quantile_bucket(0.99).expect("the quantile is between 0 and 1");
-            self.p99 = bucket.filter(|_| self.total >= SAMPLES_MIN).map(|bucket| bucket.end() + 1);
+            self.p99 = bucket.filter(|_| self.sample_count >= SAMPLES_MIN).map(|bucket| bucket.end() + 1);
         }
     }
 

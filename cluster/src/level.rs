@@ -69,7 +69,7 @@ impl Consistency {
 
 /// Whether quorums are sloppy or strict when replicas are down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Quorums {
+pub enum QuorumMode {
     /// The next nodes clockwise act as fallbacks for down replicas, and their replies count (Dynamo, section
     /// 4.6).
     #[default]
@@ -78,13 +78,13 @@ pub enum Quorums {
     Strict,
 }
 
-impl Quorums {
+impl QuorumMode {
     /// The name the `CONSISTENCY` command uses.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Quorums::Sloppy => "SLOPPY",
-            Quorums::Strict => "STRICT",
+            QuorumMode::Sloppy => "SLOPPY",
+            QuorumMode::Strict => "STRICT",
         }
     }
 }
@@ -95,7 +95,7 @@ pub struct Level {
     /// How many replicas must reply.
     pub consistency: Consistency,
     /// Whether fallbacks count.
-    pub quorums: Quorums,
+    pub quorum_mode: QuorumMode,
 }
 
 impl Level {
@@ -105,7 +105,7 @@ impl Level {
     /// `consistency` with a strict quorum, in which fallbacks do not count.
     #[must_use]
     pub const fn strict(consistency: Consistency) -> Level {
-        Level { consistency, quorums: Quorums::Strict }
+        Level { consistency, quorum_mode: QuorumMode::Strict }
     }
 
     /// See [`Consistency::needed`].
@@ -117,18 +117,18 @@ impl Level {
     /// The encoding in peer messages.
     #[must_use]
     pub const fn to_byte(self) -> u8 {
-        match self.quorums {
-            Quorums::Sloppy => self.consistency.to_byte(),
-            Quorums::Strict => self.consistency.to_byte() | Level::STRICT_BIT,
+        match self.quorum_mode {
+            QuorumMode::Sloppy => self.consistency.to_byte(),
+            QuorumMode::Strict => self.consistency.to_byte() | Level::STRICT_BIT,
         }
     }
 
     /// Decodes a byte from a peer message. Returns `None` if it is invalid.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Option<Level> {
-        let quorums = if byte & Level::STRICT_BIT == 0 { Quorums::Sloppy } else { Quorums::Strict };
+        let quorum_mode = if byte & Level::STRICT_BIT == 0 { QuorumMode::Sloppy } else { QuorumMode::Strict };
         match Consistency::from_byte(byte & !Level::STRICT_BIT) {
-            Some(consistency) => Some(Level { consistency, quorums }),
+            Some(consistency) => Some(Level { consistency, quorum_mode }),
             None => None,
         }
     }
@@ -136,7 +136,7 @@ impl Level {
 
 impl From<Consistency> for Level {
     fn from(consistency: Consistency) -> Level {
-        Level { consistency, quorums: Quorums::default() }
+        Level { consistency, quorum_mode: QuorumMode::default() }
     }
 }
 
@@ -178,7 +178,7 @@ impl Quorum {
 
     /// Creates the joint quorum of `self` and `other`, with no replies yet. Each must have a single set.
     #[must_use]
-    pub fn and(self, other: Quorum) -> Quorum {
+    pub fn joint_with(self, other: Quorum) -> Quorum {
         let ([first, _], [second, _]) = (self.sets, other.sets);
         Quorum { sets: [first, second], acked: 0, failed: 0 }
     }
@@ -251,8 +251,8 @@ impl Quorum {
 
     /// Whether the quorum would be met if the replicas in the bitmask `additional` also acknowledged.
     #[must_use]
-    pub fn is_met_with(&self, more: u8) -> bool {
-        let acked = self.acked | more;
+    pub fn is_met_with(&self, additional: u8) -> bool {
+        let acked = self.acked | additional;
         self.sets.iter().all(|(mask, needed)| (mask & acked).count_ones() >= u32::from(*needed))
     }
 
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quorum_is_a_majority_of_the_membership() {
+    fn a_quorum_is_a_majority_of_all_replicas() {
         for (replicas, one, quorum, all) in
             [(1, 1, 1, 1), (2, 1, 2, 2), (3, 1, 2, 3), (4, 1, 3, 4), (5, 1, 3, 5), (6, 1, 4, 6), (7, 1, 4, 7)]
         {
@@ -373,7 +373,7 @@ mod tests {
                 let (digits, needed) = set.split_once(':').unwrap();
                 Quorum::of(mask_of(digits), needed.parse().unwrap())
             };
-            let mut quorum = sets.iter().map(set).reduce(Quorum::and).unwrap();
+            let mut quorum = sets.iter().map(set).reduce(Quorum::joint_with).unwrap();
             (0..8).filter(|index| mask_of(acked) & bit(*index) != 0).for_each(|index| quorum.ack(index));
             assert_eq!(format!("{:?}", quorum.status()).to_lowercase(), *status, "{line}");
         }

@@ -24,7 +24,7 @@ pub use remote::AnnouncementSource;
 
 use crate::node::NodeId;
 use crate::ring::Ring;
-use crate::tracking::TrackingClientId;
+use crate::tracking::ClientId;
 
 use local::LocalSubscriptions;
 use remote::RemoteSubscriptions;
@@ -105,7 +105,7 @@ pub struct Recipients {
 pub struct SubscriberGroup {
     /// The matching pattern, or `None` for a subscription to the channel itself.
     pub pattern: Option<ChannelName>,
-    pub subscribers: Vec<TrackingClientId>,
+    pub subscribers: Vec<ClientId>,
 }
 
 /// This node has reached its memory limit for subscriptions.
@@ -175,7 +175,7 @@ impl PubSubRouter {
     /// anything changed.
     pub fn set_subscription(
         &mut self,
-        subscriber: TrackingClientId,
+        subscriber: ClientId,
         kind: SubscriptionKind,
         name: &[u8],
         is_subscribed: bool,
@@ -188,12 +188,12 @@ impl PubSubRouter {
     }
 
     /// The subscriptions of `subscriber`.
-    pub fn names_of(&self, subscriber: TrackingClientId, kind: SubscriptionKind) -> Vec<ChannelName> {
-        self.local.names_of(subscriber, kind)
+    pub fn subscriptions_of(&self, subscriber: ClientId, kind: SubscriptionKind) -> Vec<ChannelName> {
+        self.local.subscriptions_of(subscriber, kind)
     }
 
     /// The locally subscribed names that match `pattern`.
-    pub fn names(&self, kind: SubscriptionKind, pattern: &[u8]) -> Vec<ChannelName> {
+    pub fn matching_names(&self, kind: SubscriptionKind, pattern: &[u8]) -> Vec<ChannelName> {
         self.local.names(kind, pattern)
     }
 
@@ -203,7 +203,7 @@ impl PubSubRouter {
     }
 
     /// The number of distinct patterns in the cluster.
-    pub fn patterns(&self) -> usize {
+    pub fn pattern_count(&self) -> usize {
         let mut all = self.local.names(SubscriptionKind::Pattern, b"*");
         all.extend(self.remote.patterns());
         all.sort_unstable();
@@ -222,11 +222,11 @@ impl PubSubRouter {
         let local = self.local.subscribers_by_name(kind, channel);
         let clients = local.iter().map(|group| group.subscribers.len()).sum();
         let mut recipients = Recipients { clients, nodes: Vec::new(), local };
-        self.remote.add_to(&mut recipients, kind, channel);
+        self.remote.add_recipients(&mut recipients, kind, channel);
         if self.replicas(channel).contains(&self.route.local_node) {
             recipients.nodes.extend(self.remote.unsynced());
         } else {
-            recipients.nodes.extend(self.route.peers().chain(self.remote.linked()));
+            recipients.nodes.extend(self.route.peers().chain(self.remote.announcing_nodes()));
         }
         recipients.nodes.sort_unstable();
         recipients.nodes.dedup();
@@ -235,7 +235,7 @@ impl PubSubRouter {
 
     /// The number of subscribers of channel `name`, excluding patterns. Complete only on a replica of the
     /// channel.
-    pub fn count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
+    pub fn subscriber_count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
         self.local.count(kind, name) + self.remote.count(&Topic::new(kind, name))
     }
 
@@ -247,7 +247,7 @@ impl PubSubRouter {
         &self,
         to: NodeId,
         (worker, workers): (u16, u16),
-        is_on_worker: impl Fn(TrackingClientId) -> bool,
+        is_on_worker: impl Fn(ClientId) -> bool,
         mut send: impl FnMut(&PubSubMessage<'_>) -> bool,
     ) {
         let is_relevant =

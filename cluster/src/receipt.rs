@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_survives_encoding_and_a_truncated_one_is_rejected() {
+    fn a_receipt_round_trips_and_a_truncated_one_is_rejected() {
         for receipt in [Receipt::UNKNOWN, pending(2, 7, 5, 9)] {
             let mut bytes = Vec::new();
             receipt.encode(&mut bytes);

@@ -175,7 +175,7 @@ impl Ring {
             by_id.entry(member.id).or_insert(member);
         }
         let ids: Vec<NodeId> = by_id.keys().copied().collect();
-        let racks = rack_numbers(by_id.values().copied());
+        let racks = assign_rack_numbers(by_id.values().copied());
         let vnodes = place_vnodes(by_id.values().copied());
         let list_len = replication_factor.min(ids.len());
         let starts = starts(&vnodes);
@@ -307,36 +307,36 @@ impl Ring {
     /// Computes the preference lists of all slots, storing each distinct list once.
     fn build_lists(&mut self, racks: &[u32]) {
         let racks_total = racks.iter().collect::<BTreeSet<_>>().len();
-        let mut numbers: BTreeMap<Vec<NodeId>, u16> = BTreeMap::new();
+        let mut list_indexes: BTreeMap<Vec<NodeId>, u16> = BTreeMap::new();
         for slot in 0..SLOTS {
-            let list = self.list(slot, racks, racks_total.min(self.list_len));
+            let list = self.compute_list(slot, racks, racks_total.min(self.list_len));
             let masks = OwnerMasks { old: prefix_mask(list.len()), new: 0 };
-            let number = match numbers.get(&list) {
-                Some(&number) => number,
+            let index = match list_indexes.get(&list) {
+                Some(&index) => index,
                 None => {
-                    let number = self.add_list(&list, masks);
-                    numbers.insert(list, number);
-                    number
+                    let index = self.add_list(&list, masks);
+                    list_indexes.insert(list, index);
+                    index
                 }
             };
-            self.list_index.push(number);
+            self.list_index.push(index);
         }
     }
 
     /// Adds a preference list and returns its index.
     fn add_list(&mut self, list: &[NodeId], masks: OwnerMasks) -> u16 {
         // These cannot overflow: there are at most 2^14 lists, one per slot, each with at most 8 nodes.
-        let number = u16::try_from(self.spans.len()).unwrap_or(u16::MAX);
+        let index = u16::try_from(self.spans.len()).unwrap_or(u16::MAX);
         let start = u32::try_from(self.lists.len()).unwrap_or(u32::MAX);
         self.lists.extend(list);
         let end = u32::try_from(self.lists.len()).unwrap_or(u32::MAX);
         self.spans.push(Span { start, end, masks });
-        number
+        index
     }
 
     /// Computes the preference list of `slot`: the first clockwise node of each of `racks_needed` distinct
     /// racks, then the skipped and following nodes in clockwise order.
-    fn list(&self, slot: Slot, racks: &[u32], racks_needed: usize) -> Vec<NodeId> {
+    fn compute_list(&self, slot: Slot, racks: &[u32], racks_needed: usize) -> Vec<NodeId> {
         let (mut chosen, mut racks_seen, mut skipped) = (Vec::new(), Vec::new(), Vec::new());
         for (member, node) in self.walk(slot) {
             if chosen.contains(&node) || skipped.contains(&node) {
@@ -366,13 +366,13 @@ fn prefix_mask(count: usize) -> u8 {
 }
 
 /// Assigns each member a rack number. Members without a rack get a unique one.
-fn rack_numbers<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<u32> {
+fn assign_rack_numbers<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<u32> {
     let mut named: BTreeMap<&str, u32> = BTreeMap::new();
     let mut next = 0u32;
     let mut number = |rack: Option<&'a str>| {
-        let fresh = next;
-        let assigned = rack.map_or(fresh, |name| *named.entry(name).or_insert(fresh));
-        next += u32::from(assigned == fresh);
+        let unused = next;
+        let assigned = rack.map_or(unused, |name| *named.entry(name).or_insert(unused));
+        next += u32::from(assigned == unused);
         assigned
     };
     members.map(|member| number(member.rack.as_deref())).collect()

@@ -75,7 +75,7 @@ enum Phase {
     /// Between two steps of the pass that began at `started_at`.
     Paused { until: MonoMicros, started_at: MonoMicros, pass: SweepPass },
     /// A step is running.
-    Running { started_at: MonoMicros, deadline: UnixMillis },
+    Running { started_at: MonoMicros, expired_by: UnixMillis },
 }
 
 impl Sweeper {
@@ -105,13 +105,13 @@ impl Sweeper {
             _ => return None,
         };
         let until = UnixMillis(now.wall.0.saturating_sub(self.drift_ms));
-        self.phase = Phase::Running { started_at, deadline: until };
+        self.phase = Phase::Running { started_at, expired_by: until };
         Some(SweepRequest { pass, until, limit: STEP_ENTRIES })
     }
 
     /// Reports the duration and the `result` of a step. `result` is `None` if the step failed.
     pub fn on_step_done(&mut self, now: MonoMicros, elapsed: Duration, result: Option<SweepStep>) {
-        let Phase::Running { started_at, deadline } = self.phase else { return };
+        let Phase::Running { started_at, expired_by } = self.phase else { return };
         let next_pass = Phase::Idle { until: (started_at + self.interval).max(now) };
         let Some(step) = result else {
             self.phase = Phase::Idle { until: now + self.interval };
@@ -120,7 +120,7 @@ impl Sweeper {
         self.status.due += step.due as u64;
         self.status.swept += step.swept as u64;
         self.status.bytes_freed += step.bytes_freed;
-        let lag_ms = step.oldest.map_or(0, |oldest| deadline.0.saturating_sub(oldest.0));
+        let lag_ms = step.oldest.map_or(0, |oldest| expired_by.0.saturating_sub(oldest.0));
         self.status.lag_ms = if step.next.is_some() { lag_ms } else { 0 };
         self.phase = match step.next {
             Some(pass) => Phase::Paused { until: now + pause_after(elapsed, lag_ms), started_at, pass },
@@ -129,7 +129,7 @@ impl Sweeper {
     }
 
     /// How long to wait before calling [`step`](Sweeper::step) again, unless a running step finishes first.
-    pub fn wait(&self, now: MonoMicros) -> Duration {
+    pub fn next_step_delay(&self, now: MonoMicros) -> Duration {
         match &self.phase {
             Phase::Idle { until } | Phase::Paused { until, .. } => until.since(now),
             Phase::Running { .. } => RUNNING_POLL_INTERVAL,
@@ -179,13 +179,13 @@ mod tests {
     fn a_pass_starts_once_per_interval_and_allows_for_clock_drift() {
         let mut sweeper = sweeper();
         assert_eq!(sweeper.step(at(9_999)), None);
-        assert_eq!(sweeper.wait(at(9_999).mono), Duration::from_millis(1));
+        assert_eq!(sweeper.next_step_delay(at(9_999).mono), Duration::from_millis(1));
         let sweep = sweeper.step(at(10_000)).unwrap();
         assert_eq!((sweep.until, sweep.limit), (UnixMillis(1_009_500), STEP_ENTRIES));
         assert_eq!(sweeper.step(at(12_000)), None, "one step at a time");
         sweeper.on_step_done(at(12_000).mono, Duration::from_secs(2), result(9_000, false));
         assert_eq!(
-            sweeper.wait(at(12_000).mono),
+            sweeper.next_step_delay(at(12_000).mono),
             Duration::from_secs(8),
             "the interval is measured between the starts of passes"
         );
@@ -205,7 +205,7 @@ mod tests {
         sweeper.step(at(310_500)).unwrap();
         sweeper.on_step_done(at(310_502).mono, elapsed, result(10_000, true));
         assert_eq!(sweeper.status().lag_ms, 300_000);
-        assert_eq!(sweeper.wait(at(310_502).mono), Duration::from_millis(9));
+        assert_eq!(sweeper.next_step_delay(at(310_502).mono), Duration::from_millis(9));
         assert_eq!(sweeper.step(at(310_510)), None);
         assert!(sweeper.step(at(310_511)).is_some());
     }
@@ -215,7 +215,7 @@ mod tests {
         let mut sweeper = sweeper();
         sweeper.step(at(10_000)).unwrap();
         sweeper.on_step_done(at(25_000).mono, Duration::from_millis(1), result(0, false));
-        assert_eq!(sweeper.wait(at(25_000).mono), Duration::ZERO);
+        assert_eq!(sweeper.next_step_delay(at(25_000).mono), Duration::ZERO);
     }
 
     #[test]

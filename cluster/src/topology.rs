@@ -34,11 +34,11 @@ use std::collections::btree_map::Entry;
 use gyre_storage::key::murmur3_128;
 use gyre_storage::{Hlc, Version};
 
-pub use self::databases::Databases;
+pub use self::databases::DatabaseRange;
 pub use self::directive::{Directive, Directives};
 pub use self::expiry::MemberExpiry;
 pub use self::member::{Endpoint, HOST_BYTES_MAX, LABEL_BYTES_MAX, Member, MemberState};
-pub use self::plan::{Layout, OwnerShare, Plan, RingChange, Rings, TransitionPhase};
+pub use self::plan::{Layout, OwnerShare, Plan, RingTransition, Rings, TransitionPhase};
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader, put_count, put_text};
 
@@ -107,7 +107,7 @@ pub enum TopologyError {
     },
     /// The cluster IDs match, but the names differ.
     #[error("the peer's cluster is named {theirs:?}, but this node's is named {ours:?}")]
-    OtherName {
+    OtherClusterName {
         /// This node's cluster name.
         ours: String,
         /// The peer's cluster name.
@@ -276,7 +276,7 @@ impl Topology {
     }
 
     /// Raises the flush version of each of `databases` to `flush_version`.
-    pub fn raise_flush_versions(&mut self, databases: Databases, flush_version: Version) {
+    pub fn raise_flush_versions(&mut self, databases: DatabaseRange, flush_version: Version) {
         for db in databases.iter() {
             self.raise_flush_version(db, flush_version);
         }
@@ -363,7 +363,7 @@ impl Topology {
         }
         if self.cluster_name != other.cluster_name {
             let (ours, theirs) = (self.cluster_name.clone(), other.cluster_name.clone());
-            return Err(TopologyError::OtherName { ours, theirs });
+            return Err(TopologyError::OtherClusterName { ours, theirs });
         }
         Ok(())
     }

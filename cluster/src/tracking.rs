@@ -32,12 +32,12 @@ pub const UNKNOWN_VERSION: Version = Version { hlc: Hlc(u64::MAX), node: u64::MA
 
 /// Identifies a client connection, for client-side caching and for pub/sub. The caller assigns the IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TrackingClientId(pub u128);
+pub struct ClientId(pub u128);
 
 /// An invalidation for one client.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Invalidation {
-    pub client: TrackingClientId,
+    pub client: ClientId,
     /// The key to invalidate, or `None` for the client's whole cache.
     pub key: Option<Bytes>,
     /// The database of the key, if the client is notified because of a prefix (`BCAST`) and may never have
@@ -47,12 +47,12 @@ pub struct Invalidation {
 
 impl Invalidation {
     /// An invalidation of `key`, which `client` has read.
-    pub fn key(client: TrackingClientId, key: Vec<u8>) -> Invalidation {
+    pub fn key(client: ClientId, key: Vec<u8>) -> Invalidation {
         Invalidation { client, key: Some(key.into()), broadcast_db: None }
     }
 
     /// An invalidation of the whole cache of `client`.
-    pub fn all(client: TrackingClientId) -> Invalidation {
+    pub fn all(client: ClientId) -> Invalidation {
         Invalidation { client, key: None, broadcast_db: None }
     }
 }
@@ -70,13 +70,13 @@ pub struct WriteNotifications {
 #[derive(Debug, Default)]
 pub struct TrackingTable {
     /// The tracked entries, keyed by [`KeyRef::hash64`] and client.
-    entries: BTreeMap<(u64, TrackingClientId), Entry>,
+    entries: BTreeMap<(u64, ClientId), Entry>,
     /// The sum of [`long_name_bytes`] over all entries.
     long_names_bytes: usize,
-    expiring: BTreeSet<(UnixMillis, u64, TrackingClientId)>,
+    expiring: BTreeSet<(UnixMillis, u64, ClientId)>,
     /// The `BCAST` prefixes of each client, which is notified of every matching key whether or not it has
     /// read it.
-    prefixes: BTreeMap<TrackingClientId, Vec<Vec<u8>>>,
+    prefixes: BTreeMap<ClientId, Vec<Vec<u8>>>,
     /// Whether writes are being reported in time. While they are not, clients must not cache anything.
     is_up_to_date: bool,
 }
@@ -109,7 +109,7 @@ impl TrackingTable {
     /// The number of distinct tracked keys, and the number of entries. Scans the whole table.
     pub fn count(&self) -> (usize, usize) {
         let hashes = self.entries.keys().map(|(hash, _)| hash);
-        let repeated = hashes.clone().zip(hashes.skip(1)).filter(|(one, next)| one == next).count();
+        let repeated = hashes.clone().zip(hashes.skip(1)).filter(|(hash, next)| hash == next).count();
         (self.entries.len() - repeated, self.entries.len())
     }
 
@@ -119,7 +119,7 @@ impl TrackingTable {
     }
 
     /// Replaces the `BCAST` prefixes of `client` with `prefixes`.
-    pub fn set_prefixes(&mut self, client: TrackingClientId, prefixes: Vec<Vec<u8>>) {
+    pub fn set_prefixes(&mut self, client: ClientId, prefixes: Vec<Vec<u8>>) {
         if prefixes.is_empty() {
             self.prefixes.remove(&client);
         } else {
@@ -140,19 +140,19 @@ impl TrackingTable {
     pub fn begin_read(
         &mut self,
         key: KeyRef<'_>,
-        client: TrackingClientId,
+        client: ClientId,
         entries_max: usize,
     ) -> Option<Invalidation> {
         let id = (key.hash64(), client);
         let is_full = self.entries.len() >= entries_max;
         let fits = self.long_names_bytes + long_name_bytes(key.key) <= LONG_NAMES_BYTES_MAX;
         let newest_write = if self.is_up_to_date && fits { Version::ZERO } else { UNKNOWN_VERSION };
-        let new = || {
+        let new_entry = || {
             let name = if fits { key.key.to_vec() } else { Vec::new() };
             self.long_names_bytes += long_name_bytes(&name);
             Entry { name, reads: 0, newest_write, cached: None }
         };
-        self.entries.entry(id).or_insert_with(new).reads += 1;
+        self.entries.entry(id).or_insert_with(new_entry).reads += 1;
         // Hashes are random, so evicting the next entry is random eviction.
         let next = || self.entries.range((Excluded(id), Unbounded)).next().or(self.entries.first_key_value());
         let evicted = is_full.then(next).flatten().map(|(&id, _)| id);
@@ -167,14 +167,14 @@ impl TrackingTable {
     pub fn finish_read(
         &mut self,
         key_hash: u64,
-        client: TrackingClientId,
+        client: ClientId,
         record: Option<&Record>,
         now: UnixMillis,
     ) -> bool {
         let Some(entry) = self.entries.get_mut(&(key_hash, client)) else { return false };
         // Only a plain record (one without per-actor cells or elements) has a version that covers all earlier
         // writes. One actor's cell may be newer than an unseen write by another.
-        let version = record.filter(|record| record.is_plain()).map_or(Version::ZERO, Record::base);
+        let version = record.filter(|record| record.is_register_only()).map_or(Version::ZERO, Record::base);
         let is_fresh =
             record.is_some() && (entry.newest_write == Version::ZERO || entry.newest_write <= version);
         entry.reads = entry.reads.saturating_sub(1);
@@ -206,8 +206,8 @@ impl TrackingTable {
             // The table does not know which keys `BCAST` clients have read in the meantime.
             invalidations.extend(self.prefixes.keys().map(|&client| Invalidation::all(client)));
         }
-        while let Some(&(at, key_hash, client)) = self.expiring.first()
-            && at <= now
+        while let Some(&(expiry, key_hash, client)) = self.expiring.first()
+            && expiry <= now
         {
             invalidations.extend(self.set_cached((key_hash, client), None));
         }
@@ -225,8 +225,12 @@ impl TrackingTable {
             invalidations.extend(self.on_write(key, version));
             if invalidations.len() > INVALIDATIONS_MAX {
                 let earlier = invalidations.iter().map(|earlier| earlier.client);
-                let clients: BTreeSet<TrackingClientId> =
-                    self.invalidate_all().iter().map(|all| all.client).chain(earlier).collect();
+                let clients: BTreeSet<ClientId> = self
+                    .invalidate_all()
+                    .iter()
+                    .map(|invalidation| invalidation.client)
+                    .chain(earlier)
+                    .collect();
                 return clients.into_iter().map(Invalidation::all).collect();
             }
         }
@@ -236,7 +240,7 @@ impl TrackingTable {
     /// Reports a write to `key` at `version`, and returns the resulting invalidations.
     pub fn on_write(&mut self, key: KeyRef<'_>, version: Version) -> Vec<Invalidation> {
         let hash = key.hash64();
-        let ids = (hash, TrackingClientId(u128::MIN))..=(hash, TrackingClientId(u128::MAX));
+        let ids = (hash, ClientId(u128::MIN))..=(hash, ClientId(u128::MAX));
         let mut stale = Vec::new();
         for (&id, entry) in self.entries.range_mut(ids) {
             if entry.reads > 0 {
@@ -265,7 +269,7 @@ impl TrackingTable {
     /// Invalidates all entries, because any key may have changed.
     pub fn invalidate_all(&mut self) -> Vec<Invalidation> {
         let clients = self.entries.keys().map(|(_, client)| client).chain(self.prefixes.keys());
-        let clients: BTreeSet<TrackingClientId> = clients.copied().collect();
+        let clients: BTreeSet<ClientId> = clients.copied().collect();
         self.expiring.clear();
         self.entries.retain(|_, entry| {
             (entry.newest_write, entry.cached) = (UNKNOWN_VERSION, None);
@@ -288,20 +292,16 @@ impl TrackingTable {
 
     /// Sets the client's cached value for a key to `cached`. Returns an invalidation for the previous value,
     /// if there was one.
-    fn set_cached(
-        &mut self,
-        id: (u64, TrackingClientId),
-        cached: Option<CachedValue>,
-    ) -> Option<Invalidation> {
+    fn set_cached(&mut self, id: (u64, ClientId), cached: Option<CachedValue>) -> Option<Invalidation> {
         let entry = self.entries.get_mut(&id)?;
-        let before = std::mem::replace(&mut entry.cached, cached);
-        let key = before.map(|_| entry.name.clone());
+        let previous = std::mem::replace(&mut entry.cached, cached);
+        let key = previous.map(|_| entry.name.clone());
         if cached.is_none() && entry.reads == 0 {
             self.long_names_bytes -= long_name_bytes(&entry.name);
             self.entries.remove(&id);
         }
         let expiry = |cached: Option<CachedValue>| Some((cached?.expiry?, id.0, id.1));
-        if let Some(expiry) = expiry(before) {
+        if let Some(expiry) = expiry(previous) {
             self.expiring.remove(&expiry);
         }
         self.expiring.extend(expiry(cached));
@@ -342,13 +342,13 @@ mod tests {
         clock: u64,
         during_read: impl FnOnce(&mut TrackingTable),
     ) -> bool {
-        table.begin_read(KEY, TrackingClientId(client), 100);
+        table.begin_read(KEY, ClientId(client), 100);
         during_read(table);
-        table.finish_read(KEY.hash64(), TrackingClientId(client), Some(&record(clock)), NOW)
+        table.finish_read(KEY.hash64(), ClientId(client), Some(&record(clock)), NOW)
     }
 
     fn invalidation(client: u128) -> Invalidation {
-        Invalidation::key(TrackingClientId(client), b"k".to_vec())
+        Invalidation::key(ClientId(client), b"k".to_vec())
     }
 
     #[test]
@@ -372,10 +372,10 @@ mod tests {
         assert!(!read(table, 2, 6, |table| assert_eq!(table.invalidate_all().len(), 2)));
         assert_eq!(table.count(), (0, 0));
         // One read starts before the write, and finishes after a second read has started.
-        table.begin_read(KEY, TrackingClientId(1), 100);
+        table.begin_read(KEY, ClientId(1), 100);
         assert_eq!(table.on_write(KEY, version(7)), []);
         assert!(read(table, 1, 7, |_| ()));
-        assert!(!table.finish_read(KEY.hash64(), TrackingClientId(1), Some(&record(6)), NOW));
+        assert!(!table.finish_read(KEY.hash64(), ClientId(1), Some(&record(6)), NOW));
     }
 
     #[test]
@@ -398,19 +398,19 @@ mod tests {
         for number in 0..=NAMED_INVALIDATIONS_MAX {
             let name = number.to_string();
             let key = KeyRef::new(0, name.as_bytes());
-            table.begin_read(key, TrackingClientId(1), usize::MAX);
-            assert!(table.finish_read(key.hash64(), TrackingClientId(1), Some(&record(5)), NOW));
+            table.begin_read(key, ClientId(1), usize::MAX);
+            assert!(table.finish_read(key.hash64(), ClientId(1), Some(&record(5)), NOW));
         }
         let notifications = WriteNotifications { changes: None, is_up_to_date: false };
-        assert_eq!(table.apply_notifications(&notifications, NOW), [Invalidation::all(TrackingClientId(1))]);
+        assert_eq!(table.apply_notifications(&notifications, NOW), [Invalidation::all(ClientId(1))]);
     }
 
     #[test]
     fn an_entry_is_invalidated_when_its_key_expires() {
         let table = &mut up_to_date_table();
         let expiring = Record::from_register(version(5), Some(UnixMillis(2_000)), Some(b"value"));
-        table.begin_read(KEY, TrackingClientId(1), 100);
-        assert!(table.finish_read(KEY.hash64(), TrackingClientId(1), Some(&expiring), NOW));
+        table.begin_read(KEY, ClientId(1), 100);
+        assert!(table.finish_read(KEY.hash64(), ClientId(1), Some(&expiring), NOW));
         let no_writes = WriteNotifications { changes: Some(vec![]), is_up_to_date: true };
         assert_eq!(table.apply_notifications(&no_writes, UnixMillis(1_999)), []);
         assert_eq!(table.apply_notifications(&no_writes, UnixMillis(2_000)), [invalidation(1)]);
@@ -420,26 +420,26 @@ mod tests {
     #[test]
     fn a_bcast_client_is_notified_of_keys_that_it_has_not_read() {
         let table = &mut up_to_date_table();
-        table.set_prefixes(TrackingClientId(1), vec![b"a".to_vec(), b"k".to_vec()]);
-        table.set_prefixes(TrackingClientId(2), vec![b"kk".to_vec()]);
+        table.set_prefixes(ClientId(1), vec![b"a".to_vec(), b"k".to_vec()]);
+        table.set_prefixes(ClientId(2), vec![b"kk".to_vec()]);
         for _replica in 0..3 {
             assert_eq!(
                 table.on_write(KEY, version(5)),
                 [Invalidation { broadcast_db: Some(0), ..invalidation(1) }]
             );
         }
-        table.set_prefixes(TrackingClientId(1), Vec::new());
+        table.set_prefixes(ClientId(1), Vec::new());
         assert_eq!(table.on_write(KEY, version(6)), []);
         let lagging = WriteNotifications { changes: Some(vec![]), is_up_to_date: false };
-        assert_eq!(table.apply_notifications(&lagging, NOW), [Invalidation::all(TrackingClientId(2))]);
+        assert_eq!(table.apply_notifications(&lagging, NOW), [Invalidation::all(ClientId(2))]);
     }
 
     #[test]
     fn too_many_invalidations_collapse_into_one_per_client() {
         let table = &mut up_to_date_table();
-        (0..1_024).for_each(|client| table.set_prefixes(TrackingClientId(client), vec![Vec::new()]));
+        (0..1_024).for_each(|client| table.set_prefixes(ClientId(client), vec![Vec::new()]));
         let invalidations = table.on_writes(std::iter::repeat_n((KEY, version(5)), 2_000));
-        assert_eq!(invalidations, Vec::from_iter((0..1_024).map(TrackingClientId).map(Invalidation::all)));
+        assert_eq!(invalidations, Vec::from_iter((0..1_024).map(ClientId).map(Invalidation::all)));
     }
 
     #[test]
@@ -448,9 +448,9 @@ mod tests {
         for number in 0..1_000_u64 {
             let key = number.to_string();
             let key = KeyRef::new(0, key.as_bytes());
-            let evicted = table.begin_read(key, TrackingClientId(1), 100);
+            let evicted = table.begin_read(key, ClientId(1), 100);
             assert_eq!(evicted.is_some(), number >= 100);
-            assert!(table.finish_read(key.hash64(), TrackingClientId(1), Some(&record(5)), NOW));
+            assert!(table.finish_read(key.hash64(), ClientId(1), Some(&record(5)), NOW));
             assert!(table.count().1 <= 100);
         }
     }
@@ -458,7 +458,7 @@ mod tests {
     #[test]
     fn long_names_are_tracked_only_within_a_limit_on_their_total_size() {
         let (mut table, client) =
-            (TrackingTable { is_up_to_date: true, ..TrackingTable::default() }, TrackingClientId(1));
+            (TrackingTable { is_up_to_date: true, ..TrackingTable::default() }, ClientId(1));
         let name = |number: usize| format!("{number:05}{}", "k".repeat((64 << 10) - 5)).into_bytes();
         let may_cache = |table: &mut TrackingTable, name: &[u8]| {
             let key = KeyRef::new(0, name);

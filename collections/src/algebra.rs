@@ -22,22 +22,22 @@ pub(crate) const COMMANDS: &[MultiKeyCommand] = &[
 
 /// `SINTER key …`.
 fn sinter(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    Ok(reply_with(inter(&sets(keys)?)))
+    Ok(reply_with(intersect(&sets(keys)?)))
 }
 
 /// `SINTERSTORE destination key …`.
 fn sinterstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    Ok(stored(inter(&sets(keys)?)))
+    Ok(store_as_set(intersect(&sets(keys)?)))
 }
 
 /// `SINTERCARD numkeys key … [LIMIT limit]`: the size of the intersection.
 fn sintercard(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    let limit = limit(args.get(1 + keys.len()..).unwrap_or_default())?;
-    Ok(MultiKeyResult::reply_only(CollectionReply::count(inter(&sets(keys)?).take(limit).count())))
+    let limit = parse_limit(args.get(1 + keys.len()..).unwrap_or_default())?;
+    Ok(MultiKeyResult::reply_only(CollectionReply::count(intersect(&sets(keys)?).take(limit).count())))
 }
 
 /// Parses `[LIMIT limit]` into the maximum number of members to count.
-pub(crate) fn limit(options: &[&[u8]]) -> Result<usize, CollectionError> {
+pub(crate) fn parse_limit(options: &[&[u8]]) -> Result<usize, CollectionError> {
     let mut limit = 0;
     for option in options.chunks(2) {
         match option {
@@ -55,7 +55,7 @@ fn sunion(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, Collectio
 
 /// `SUNIONSTORE destination key …`.
 fn sunionstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    Ok(stored(union(&sets(keys)?)))
+    Ok(store_as_set(union(&sets(keys)?)))
 }
 
 /// `SDIFF key …`: the members of the first set that are in no other set.
@@ -65,7 +65,7 @@ fn sdiff(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, Collection
 
 /// `SDIFFSTORE destination key …`.
 fn sdiffstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
-    Ok(stored(diff(&sets(keys)?)))
+    Ok(store_as_set(diff(&sets(keys)?)))
 }
 
 /// Replies with these members.
@@ -76,8 +76,11 @@ fn reply_with<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult 
 }
 
 /// Stores these members as a set.
-fn stored<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
-    MultiKeyResult::stored(ElementKind::Set, members.map(|member| (member.name().to_vec(), Vec::new())))
+fn store_as_set<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
+    MultiKeyResult::store_and_count(
+        ElementKind::Set,
+        members.map(|member| (member.name().to_vec(), Vec::new())),
+    )
 }
 
 /// Finds the keys in `numkeys key … [options]`.
@@ -123,7 +126,7 @@ fn sets(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
 }
 
 /// The intersection: elements whose names are in all sources.
-pub(crate) fn inter<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
+pub(crate) fn intersect<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
     let smallest = sources.iter().min_by_key(|source| source.len()).copied();
     let elements = smallest.into_iter().flat_map(Source::iter);
     elements.filter(|element| sources.iter().all(|source| source.get(element).is_some()))

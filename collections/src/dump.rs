@@ -53,7 +53,7 @@ pub fn from_rdb(value: Value, now: UnixMillis) -> Result<NewCollection, Vec<u8>>
         Value::Set(members) => (ElementKind::Set, members.into_iter().map(without_value).collect()),
         Value::Hash(fields) => (ElementKind::Hash, fields),
         Value::SortedSet(members) => {
-            let member = |(name, score)| (name, score::value(score).to_vec());
+            let member = |(name, score)| (name, score::encode(score).to_vec());
             (ElementKind::SortedSet, members.into_iter().map(member).collect())
         }
         Value::Stream(stream) => (ElementKind::Stream, stream::from_rdb(&stream, now)),

@@ -8,7 +8,7 @@ use gyre_storage::Element;
 use crate::args::{at_least, double, integer, is};
 use crate::geohash::{Point, Shape, encode_geohash, truncate_to_u64};
 use crate::multi_key::destination_and_one_source;
-use crate::sorted_set::{KIND, Options, add, scored, stored};
+use crate::sorted_set::{KIND, Options, add, scored, store_as_sorted_set};
 use crate::{
     CollectionError, CollectionReply, KeyPositions, KeyWriteSet, MultiKeyCommand, MultiKeyResult,
     SingleKeyCommand,
@@ -65,7 +65,7 @@ fn geoadd(key: &mut KeyWriteSet, mut args: &[&[u8]]) -> Result<CollectionReply, 
     }
     let members: Result<Vec<(f64, &[u8])>, CollectionError> = members
         .iter()
-        .map(|&[longitude, latitude, name]| Ok((point(longitude, latitude)?.score(), name)))
+        .map(|&[longitude, latitude, name]| Ok((parse_point(longitude, latitude)?.score(), name)))
         .collect();
     add(key, &members?, options)
 }
@@ -75,12 +75,12 @@ fn geodist(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
     let &[one, other, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let unit = match options {
         [] => 1.0,
-        [name] => unit(name)?,
+        [name] => parse_unit(name)?,
         _ => return Err(CollectionError::SYNTAX),
     };
     key.check_kind(KIND)?;
     let points = position(key, one).zip(position(key, other));
-    Ok(points.map_or(CollectionReply::Nil, |(one, other)| distance_text(one.distance(other) / unit)))
+    Ok(points.map_or(CollectionReply::Nil, |(one, other)| distance_reply(one.distance(other) / unit)))
 }
 
 /// `GEOHASH key member …`: an 11-character geohash for each member. The last character is always 0.
@@ -100,7 +100,7 @@ fn geohash(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
 /// `GEOPOS key member …`.
 fn geopos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
-    let pair = |name: &&[u8]| position(key, name).map_or(CollectionReply::NilArray, coordinates);
+    let pair = |name: &&[u8]| position(key, name).map_or(CollectionReply::NilArray, coordinates_reply);
     Ok(CollectionReply::Array(args.iter().map(pair).collect()))
 }
 
@@ -140,8 +140,9 @@ fn search_from_point(
     let &[longitude, latitude, size, unit, ref options @ ..] = args else {
         return Err(CollectionError::SYNTAX);
     };
-    let center = Some(Center::At(point(longitude, latitude)?));
-    let mut search = Search { center, shape: Some(radius(size, unit)?), may_store, ..Search::default() };
+    let center = Some(Center::At(parse_point(longitude, latitude)?));
+    let mut search =
+        Search { center, shape: Some(parse_radius(size, unit)?), may_store, ..Search::default() };
     search.parse(key, options)?;
     search.run(key)
 }
@@ -160,7 +161,7 @@ fn search_from_member(
     let &[name, size, unit, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let mut search = Search { center: Some(Center::of_member(key, name)?), may_store, ..Search::default() };
     if key.len(KIND) > 0 {
-        search.shape = Some(radius(size, unit)?);
+        search.shape = Some(parse_radius(size, unit)?);
     }
     search.parse(key, options)?;
     search.run(key)
@@ -255,16 +256,16 @@ impl Search {
                 (_, [longitude, latitude, rest @ ..])
                     if self.is_geosearch && !from_member && is(option, "FROMLONLAT") =>
                 {
-                    let center = Center::At(point(longitude, latitude)?);
+                    let center = Center::At(parse_point(longitude, latitude)?);
                     (self.center, from_point, args) = (Some(center), true, rest);
                 }
                 (_, [size, unit, rest @ ..]) if self.is_geosearch && !by_box && is(option, "BYRADIUS") => {
-                    (self.shape, by_radius, args) = (Some(radius(size, unit)?), true, rest);
+                    (self.shape, by_radius, args) = (Some(parse_radius(size, unit)?), true, rest);
                 }
                 (_, [width, height, unit, rest @ ..])
                     if self.is_geosearch && !by_radius && is(option, "BYBOX") =>
                 {
-                    (self.shape, by_box, args) = (Some(rectangle(width, height, unit)?), true, rest);
+                    (self.shape, by_box, args) = (Some(parse_rectangle(width, height, unit)?), true, rest);
                 }
                 _ if self.is_geosearch && self.store.is_some() && is(option, "STOREDIST") => {
                     self.store = Some(Scores::Distances);
@@ -309,8 +310,10 @@ impl Search {
             None => MultiKeyResult::reply_only(CollectionReply::Array(
                 found.map(|found| self.format_match(found)).collect(),
             )),
-            Some(Scores::Positions) => stored(found.map(|(member, _, _)| scored(member))),
-            Some(Scores::Distances) => stored(found.map(|(member, _, distance)| (member.name(), distance))),
+            Some(Scores::Positions) => store_as_sorted_set(found.map(|(member, _, _)| scored(member))),
+            Some(Scores::Distances) => {
+                store_as_sorted_set(found.map(|(member, _, distance)| (member.name(), distance)))
+            }
         })
     }
 
@@ -353,9 +356,9 @@ impl Search {
     fn format_match(&self, (member, point, distance): (&Element, Point, f64)) -> CollectionReply {
         let name = CollectionReply::bytes(member.name());
         let details = [
-            self.with_distance.then(|| distance_text(distance)),
+            self.with_distance.then(|| distance_reply(distance)),
             self.with_hash.then(|| CollectionReply::Integer(truncate_to_u64(member.score()).cast_signed())),
-            self.with_coordinates.then(|| coordinates(point)),
+            self.with_coordinates.then(|| coordinates_reply(point)),
         ];
         let details: Vec<CollectionReply> = details.into_iter().flatten().collect();
         if details.is_empty() { name } else { CollectionReply::Array([vec![name], details].concat()) }
@@ -367,7 +370,7 @@ fn position(key: &KeyWriteSet, name: &[u8]) -> Option<Point> {
     key.score(name).map(Point::from_score)
 }
 
-fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CollectionError> {
+fn parse_point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CollectionError> {
     let (longitude, latitude) = (double(longitude)?, double(latitude)?);
     Point::new(longitude, latitude).ok_or_else(|| {
         CollectionError(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
@@ -375,7 +378,7 @@ fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CollectionError> {
 }
 
 /// The length of a unit, in meters.
-fn unit(name: &[u8]) -> Result<f64, CollectionError> {
+fn parse_unit(name: &[u8]) -> Result<f64, CollectionError> {
     match name.to_ascii_lowercase().as_slice() {
         b"m" => Ok(1.0),
         b"km" => Ok(1000.0),
@@ -385,30 +388,30 @@ fn unit(name: &[u8]) -> Result<f64, CollectionError> {
     }
 }
 
-fn radius(size: &[u8], name: &[u8]) -> Result<(Shape, f64), CollectionError> {
+fn parse_radius(size: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CollectionError> {
     let size = double(size).map_err(|_| CollectionError::text("ERR need numeric radius"))?;
     if size < 0.0 {
         return Err(CollectionError::text("ERR radius cannot be negative"));
     }
-    let unit = unit(name)?;
+    let unit = parse_unit(unit_name)?;
     Ok((Shape::Circle { radius: size * unit }, unit))
 }
 
-fn rectangle(width: &[u8], height: &[u8], name: &[u8]) -> Result<(Shape, f64), CollectionError> {
+fn parse_rectangle(width: &[u8], height: &[u8], unit_name: &[u8]) -> Result<(Shape, f64), CollectionError> {
     let width = double(width).map_err(|_| CollectionError::text("ERR need numeric width"))?;
     let height = double(height).map_err(|_| CollectionError::text("ERR need numeric height"))?;
     if width < 0.0 || height < 0.0 {
         return Err(CollectionError::text("ERR height or width cannot be negative"));
     }
-    let unit = unit(name)?;
+    let unit = parse_unit(unit_name)?;
     Ok((Shape::Rectangle { width: width * unit, height: height * unit }, unit))
 }
 
-fn distance_text(distance: f64) -> CollectionReply {
+fn distance_reply(distance: f64) -> CollectionReply {
     CollectionReply::Bytes(format!("{distance:.4}").into_bytes())
 }
 
-fn coordinates(point: Point) -> CollectionReply {
+fn coordinates_reply(point: Point) -> CollectionReply {
     let text = |degrees: f64| {
         let text = format!("{degrees:.17}");
         CollectionReply::Decimal(text.trim_end_matches('0').trim_end_matches('.').as_bytes().to_vec())

@@ -158,8 +158,9 @@ impl Shape {
         let latitude_delta = with_margin((height / EARTH_RADIUS).to_degrees());
         // A meter spans the most degrees of longitude at the edge nearest to a pole.
         let cos_latitude_min = (center.latitude.abs() + latitude_delta).min(LATITUDE_MAX).to_radians().cos();
-        let half = (width / EARTH_RADIUS / 2.0).min(std::f64::consts::FRAC_PI_2).sin() / cos_latitude_min;
-        let longitude_delta = with_margin(2.0 * half.min(1.0).asin().to_degrees());
+        let sin_half_delta =
+            (width / EARTH_RADIUS / 2.0).min(std::f64::consts::FRAC_PI_2).sin() / cos_latitude_min;
+        let longitude_delta = with_margin(2.0 * sin_half_delta.min(1.0).asin().to_degrees());
         let steps = |center: f64, delta: f64, max: f64| {
             let step = |degrees: f64| truncate_to_u64((degrees.clamp(-max, max) + max) / (max * 2.0) * STEPS);
             (center + delta >= -max && center - delta <= max)
@@ -224,10 +225,10 @@ mod tests {
         fn the_cells_cover_every_point_inside_the_shape(
             center in points(), point in points(), near in 0.0..1.0f64, size in 0.0..8.0f64, is_circle: bool,
         ) {
-            let towards = |from: f64, to: f64| from + (to - from) * near.powi(9);
+            let toward = |from: f64, to: f64| from + (to - from) * near.powi(9);
             let near = Point {
-                longitude: towards(center.longitude, point.longitude),
-                latitude: towards(center.latitude, point.latitude),
+                longitude: toward(center.longitude, point.longitude),
+                latitude: toward(center.latitude, point.latitude),
             };
             let mirrored = Point { longitude: -near.longitude, ..near };
             let size = 10f64.powf(size);

@@ -8,8 +8,10 @@ use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
 /// Number of hash bits left after the register index. A register's maximum value is one more than this.
 const RANK_BITS: u32 = 64 - INDEX_BITS;
 
-pub(crate) const COMMANDS: &[SingleKeyCommand] =
-    &[SingleKeyCommand { name: "pfadd", run: add }, SingleKeyCommand { name: "gyre.pfmerge", run: merge }];
+pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
+    SingleKeyCommand { name: "pfadd", run: pfadd },
+    SingleKeyCommand { name: "gyre.pfmerge", run: pfmerge },
+];
 
 impl From<HyperLogLogError> for CollectionError {
     fn from(error: HyperLogLogError) -> CollectionError {
@@ -18,18 +20,18 @@ impl From<HyperLogLogError> for CollectionError {
 }
 
 /// `PFADD [element …]`: 1 if the HyperLogLog was changed or created.
-fn add(key: &mut KeyWriteSet, elements: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let is_new = key.add_to_sketch(|sketch| {
+fn pfadd(key: &mut KeyWriteSet, elements: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let is_changed = key.add_to_sketch(|sketch| {
         elements
             .iter()
             .map(|element| register_and_rank(element))
-            .fold(false, |is_new, (index, rank)| sketch.raise(index, rank) || is_new)
+            .fold(false, |is_changed, (index, rank)| sketch.raise(index, rank) || is_changed)
     })?;
-    Ok(CollectionReply::Integer(is_new.into()))
+    Ok(CollectionReply::Integer(is_changed.into()))
 }
 
 /// The last step of `PFMERGE`: merges the encoded HyperLogLogs in `strings` into the key.
-fn merge(key: &mut KeyWriteSet, strings: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+fn pfmerge(key: &mut KeyWriteSet, strings: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let others = union(strings)?;
     key.add_to_sketch(|sketch| sketch.merge(&others))?;
     Ok(CollectionReply::Ok)
@@ -144,7 +146,7 @@ mod tests {
             let (index, rank) = register_and_rank(format!("element {number}").as_bytes());
             all.raise(index, rank);
         }
-        all.into_string()
+        all.into_bytes()
     }
 
     #[test]
@@ -161,7 +163,7 @@ mod tests {
     fn a_union_equals_adding_all_elements_to_one_hyperloglog() {
         let (one, other, all) = (encode_range(1..700), encode_range(500..2_000), encode_range(1..2_000));
         assert_eq!(count(&[&one, &other]), count(&[&all]));
-        assert_eq!(union(&[&one, &other]).map(HyperLogLog::into_string), Ok(all));
+        assert_eq!(union(&[&one, &other]).map(HyperLogLog::into_bytes), Ok(all));
     }
 
     #[test]

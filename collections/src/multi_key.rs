@@ -52,7 +52,7 @@ impl MultiKeyResult {
     }
 
     /// A result that stores a new collection and replies with its size.
-    pub(crate) fn stored(
+    pub(crate) fn store_and_count(
         kind: ElementKind,
         elements: impl Iterator<Item = (Vec<u8>, Vec<u8>)>,
     ) -> MultiKeyResult {

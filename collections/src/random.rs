@@ -17,7 +17,7 @@ pub(crate) fn sample_reply(
     key: &mut KeyWriteSet,
     kind: ElementKind,
     args: &[&[u8]],
-    with_values: &str,
+    values_option: &str,
     value_of: fn(&Element) -> CollectionReply,
 ) -> Result<CollectionReply, CollectionError> {
     let Some((count, options)) = args.split_first() else {
@@ -30,7 +30,7 @@ pub(crate) fn sample_reply(
     let draws = count.unsigned_abs();
     let has_values = match options {
         [] => false,
-        [option] if is(option, with_values) => true,
+        [option] if is(option, values_option) => true,
         _ => return Err(CollectionError::SYNTAX),
     };
     if has_values && draws > i64::MAX.unsigned_abs() / 2 {
@@ -101,8 +101,8 @@ mod tests {
     use super::*;
     use crate::testing::{empty_write_set, run};
 
-    fn set(random: u32, length: u32) -> KeyWriteSet {
-        let mut set = empty_write_set(random);
+    fn set(seed: u32, length: u32) -> KeyWriteSet {
+        let mut set = empty_write_set(seed);
         for member in 0..length {
             set.put(ElementKind::Set, &member.to_be_bytes(), b"");
         }
@@ -115,8 +115,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn samples_have_the_requested_size_and_distinct_ones_have_no_duplicates(random: u32, length in 0u32..40, count in 0usize..60) {
-            let mut set = set(random, length);
+        fn samples_have_the_requested_size_and_distinct_ones_have_no_duplicates(seed: u32, length in 0u32..40, count in 0usize..60) {
+            let mut set = set(seed, length);
             let chosen = sample_distinct(&mut set, ElementKind::Set, count);
             prop_assert_eq!(chosen.len(), count.min(length as usize));
             prop_assert_eq!(names(&chosen).len(), chosen.len());
@@ -125,8 +125,8 @@ mod tests {
         }
 
         #[test]
-        fn spop_removes_exactly_the_members_it_returns(random: u32, count in 0usize..60) {
-            let mut set = set(random, 40);
+        fn spop_removes_exactly_the_members_it_returns(seed: u32, count in 0usize..60) {
+            let mut set = set(seed, 40);
             let Ok(CollectionReply::Set(popped)) = run(&mut set, &format!("spop {count}")) else { panic!() };
             prop_assert_eq!(popped.len() + set.len(ElementKind::Set), 40);
             for member in popped {

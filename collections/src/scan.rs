@@ -51,8 +51,8 @@ fn scan(
     let (from, count) = if length <= SINGLE_CALL_LEN_MAX {
         (0, SINGLE_CALL_LEN_MAX)
     } else {
-        let at = u128::from(cursor).checked_mul(1 << CURSOR_SHIFT);
-        (at.map_or(length, |at| key.rank_of(ElementId { kind, raw: at })), options.count)
+        let start_id = u128::from(cursor).checked_mul(1 << CURSOR_SHIFT);
+        (start_id.map_or(length, |start_id| key.rank_of(ElementId { kind, raw: start_id })), options.count)
     };
     let (mut elements, mut returned) = (key.iter(kind, from).peekable(), Vec::new());
     let (mut examined, mut last) = (0, 0);
@@ -152,7 +152,12 @@ mod tests {
     }
 
     /// Runs one `SSCAN` call, adds the members to `returned`, and returns the next cursor.
-    fn next(set: &mut KeyWriteSet, cursor: &str, count: usize, returned: &mut BTreeSet<Vec<u8>>) -> String {
+    fn scan_once(
+        set: &mut KeyWriteSet,
+        cursor: &str,
+        count: usize,
+        returned: &mut BTreeSet<Vec<u8>>,
+    ) -> String {
         let reply = run(set, &format!("sscan {cursor} count {count}"));
         let Ok(CollectionReply::Array(parts)) = reply else { panic!("{reply:?}") };
         let [CollectionReply::Bytes(cursor), CollectionReply::Array(members)] = parts.as_slice() else {
@@ -178,7 +183,7 @@ mod tests {
             let (mut cursor, mut returned) = ("0".to_owned(), BTreeSet::new());
             let mut changes = changes.into_iter();
             loop {
-                cursor = next(&mut set, &cursor, count, &mut returned);
+                cursor = scan_once(&mut set, &cursor, count, &mut returned);
                 if cursor == "0" {
                     break;
                 }
@@ -205,9 +210,9 @@ mod tests {
         let cursors: Vec<u128> = set.iter(ElementKind::Set, 0).map(cursor_of).collect();
         assert!(cursors.is_sorted() && cursors.iter().all(|cursor| *cursor < 1 << 52));
         let mut returned = BTreeSet::new();
-        assert_eq!(next(&mut set, "0", 10, &mut returned), cursors[10].to_string());
+        assert_eq!(scan_once(&mut set, "0", 10, &mut returned), cursors[10].to_string());
         assert_eq!(returned.len(), 10);
-        assert_eq!(next(&mut set, "18446744073709551615", 10, &mut returned), "0");
+        assert_eq!(scan_once(&mut set, "18446744073709551615", 10, &mut returned), "0");
         assert_eq!(returned.len(), 10);
     }
 }

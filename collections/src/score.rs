@@ -3,7 +3,7 @@
 use gyre_storage::score_key;
 
 /// The element value that stores `score`.
-pub(crate) fn value(score: f64) -> [u8; 8] {
+pub(crate) fn encode(score: f64) -> [u8; 8] {
     score_key(score).to_be_bytes()
 }
 
@@ -18,8 +18,12 @@ pub(crate) fn text(score: f64) -> Vec<u8> {
     let exponent: i32 = exponent.parse().unwrap_or_default();
     let decimals = digits.split_once('.').map_or(0, |(_, decimals)| decimals.len());
     // The exponent of the last digit.
-    let last = exponent - i32::try_from(decimals).unwrap_or_default();
-    let is_plain = if last < 0 { last > -7 || exponent.abs() < 4 } else { last < 8 };
+    let last_digit_exponent = exponent - i32::try_from(decimals).unwrap_or_default();
+    let is_plain = if last_digit_exponent < 0 {
+        last_digit_exponent > -7 || exponent.abs() < 4
+    } else {
+        last_digit_exponent < 8
+    };
     let text = if is_plain { score.to_string() } else { format!("{digits}e{exponent:+}") };
     text.into_bytes()
 }

@@ -143,26 +143,26 @@ impl SortOptions {
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(length - first);
         let all = || elements(source, kind, 0, usize::MAX);
         // Stored results and results for scripts must be deterministic.
-        let is_ordered_set = kind == ElementKind::Set && (self.store.is_some() || self.is_for_script);
+        let must_sort_set = kind == ElementKind::Set && (self.store.is_some() || self.is_for_script);
         let sorted: Vec<&[u8]> = match &self.by {
-            By::Nothing if is_ordered_set => self.sort(all().map(|element| (element, element)), Ord::cmp),
+            By::Nothing if must_sort_set => self.sort(all().map(|element| (element, element)), Ord::cmp),
             By::Nothing => {
                 let from = if self.descending { length - first - count } else { first };
                 let mut range: Vec<&[u8]> = elements(source, kind, from, count).collect();
                 if self.descending {
                     range.reverse();
                 }
-                return Ok(self.sorted(range.into_iter()));
+                return Ok(self.to_result(range.into_iter()));
             }
             By::Element if self.alpha => self.sort(all().map(|element| (element, element)), Ord::cmp),
             By::Value(_) if self.alpha => self.sort(weights.iter().zip(all()), Ord::cmp),
             By::Element => self.sort_by_number(all().map(|element| (Some(element), element)))?,
             By::Value(_) => self.sort_by_number(weights.iter().map(Option::as_deref).zip(all()))?,
         };
-        Ok(self.sorted(sorted.into_iter().skip(first).take(count)))
+        Ok(self.to_result(sorted.into_iter().skip(first).take(count)))
     }
 
-    fn sorted<'a>(&self, elements: impl Iterator<Item = &'a [u8]>) -> SortResult {
+    fn to_result<'a>(&self, elements: impl Iterator<Item = &'a [u8]>) -> SortResult {
         SortResult { elements: elements.map(<[u8]>::to_vec).collect(), get: self.get.clone() }
     }
 
@@ -200,7 +200,7 @@ impl SortOptions {
 impl SortResult {
     /// The memory that `GET` options add to [`SortResult::lookups`] and [`SortResult::values`], in bytes,
     /// excluding the values that are looked up.
-    pub fn get_bytes(&self) -> usize {
+    pub fn get_options_bytes(&self) -> usize {
         let (count, element_bytes) = (self.elements.len(), self.elements.iter().map(Vec::len).sum());
         let bytes = self.get.iter().map(|get| match get {
             Get::Element => element_bytes,

@@ -212,16 +212,16 @@ impl KeyWriteSet {
     pub fn add_to_sketch(&mut self, add: impl Fn(&mut HyperLogLog) -> bool) -> Result<bool, CollectionError> {
         let existing = self.sketch()?;
         let exists = existing.is_some();
-        let is_new = add(&mut existing.unwrap_or_default()) || !exists;
-        if is_new {
+        let is_changed = add(&mut existing.unwrap_or_default()) || !exists;
+        if is_changed {
             let id = ElementId::sketch(self.env.actor);
             let own = self.elements.get(id).and_then(|own| HyperLogLog::read(own.value()).ok());
             let existed = own.is_some();
             let mut own = own.unwrap_or_default();
             add(&mut own);
-            self.elements.put(id, Some(Element::new(id, UNCOMMITTED, b"", &own.into_string())), existed);
+            self.elements.put(id, Some(Element::new(id, UNCOMMITTED, b"", &own.into_bytes())), existed);
         }
-        Ok(is_new)
+        Ok(is_changed)
     }
 
     /// Whether the write set changes a HyperLogLog.
@@ -349,7 +349,7 @@ impl KeyWriteSet {
 
     /// Sets the score of a sorted set member. `score` must not be NaN. Returns whether the member is new.
     pub fn set_score(&mut self, name: &[u8], score: f64) -> bool {
-        self.put(ElementKind::SortedSet, name, &score::value(score))
+        self.put(ElementKind::SortedSet, name, &score::encode(score))
     }
 
     /// Iterates over a sorted set in order of score and name, from `index`.
@@ -366,7 +366,7 @@ impl KeyWriteSet {
     /// Adds an element at one end of a list.
     pub fn push(&mut self, end: End, value: &[u8]) {
         let time_offset = self.env.now.0 << LIST_ID_TIME_SHIFT;
-        let outermost = self.elements.outer_position(end, self.env.actor);
+        let outermost = self.elements.outermost_position(end, self.env.actor);
         let high = match end {
             End::Right => LIST_MIDDLE
                 .saturating_add(time_offset)

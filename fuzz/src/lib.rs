@@ -9,7 +9,7 @@ pub use key::{KEY, Key, NOW};
 #[path = "../../src/client"]
 pub mod client {
     pub mod acl {
-        pub const DEFAULT: &[u8] = b"default";
+        pub const DEFAULT_USER_NAME: &[u8] = b"default";
     }
 
     pub mod commands {

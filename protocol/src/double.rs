@@ -1,7 +1,7 @@
 //! Formats floating-point numbers as Redis 7.2 does.
 
 /// Whole numbers up to this magnitude are formatted as integers (`double2ll`: `LLONG_MAX / 2`).
-const INTEGERS_MAX: f64 = 4_611_686_018_427_387_904.0;
+const INTEGER_MAGNITUDE_MAX: f64 = 4_611_686_018_427_387_904.0;
 
 /// Formats `value` like Redis's `d2string`: as an integer if it is one, and otherwise with the fewest digits
 /// that round-trip, in the layout of `fpconv_dtoa`.
@@ -12,7 +12,7 @@ pub fn format(value: f64) -> String {
     if value.is_infinite() {
         return if value > 0.0 { "inf" } else { "-inf" }.to_owned();
     }
-    if value != 0.0 && value.abs() <= INTEGERS_MAX && value.fract() == 0.0 {
+    if value != 0.0 && value.abs() <= INTEGER_MAGNITUDE_MAX && value.fract() == 0.0 {
         return format!("{value:.0}");
     }
     let sign = if value.is_sign_negative() { "-" } else { "" };

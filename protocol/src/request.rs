@@ -149,10 +149,10 @@ impl OwnedArgs {
     /// Like collecting `items`, but allocates the exact capacity up front.
     pub fn from_slices<'a>(items: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Self {
         let bytes = Vec::with_capacity(items.clone().map(<[u8]>::len).sum());
-        Self { bytes, spans: Vec::with_capacity(items.len()) }.with(items)
+        Self { bytes, spans: Vec::with_capacity(items.len()) }.extended_with(items)
     }
 
-    fn with(mut self, items: impl IntoIterator<Item: AsRef<[u8]>>) -> Self {
+    fn extended_with(mut self, items: impl IntoIterator<Item: AsRef<[u8]>>) -> Self {
         for item in items {
             let fits = self.push(item.as_ref());
             debug_assert!(fits, "arguments of one request stay under 4 GiB");
@@ -201,7 +201,7 @@ impl OwnedArgs {
 
 impl<A: AsRef<[u8]>> FromIterator<A> for OwnedArgs {
     fn from_iter<I: IntoIterator<Item = A>>(items: I) -> Self {
-        Self::default().with(items)
+        Self::default().extended_with(items)
     }
 }
 

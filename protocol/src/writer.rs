@@ -58,8 +58,8 @@ impl<'o> Writer<'o> {
 
     /// Appends bytes that are already RESP-encoded.
     #[inline]
-    pub fn raw(&mut self, resp: &[u8]) {
-        self.out.extend_from_slice(resp);
+    pub fn raw(&mut self, bytes: &[u8]) {
+        self.out.extend_from_slice(bytes);
     }
 
     /// `+OK`.
@@ -90,7 +90,7 @@ impl<'o> Writer<'o> {
         match value {
             0 => self.out.extend_from_slice(b":0\r\n"),
             1 => self.out.extend_from_slice(b":1\r\n"),
-            _ => self.signed(b':', value),
+            _ => self.integer_line(b':', value),
         }
     }
 
@@ -224,7 +224,7 @@ impl<'o> Writer<'o> {
     }
 
     #[inline]
-    fn signed(&mut self, kind: u8, value: i64) {
+    fn integer_line(&mut self, kind: u8, value: i64) {
         self.line(kind, itoa::Buffer::new().format(value).as_bytes());
     }
 

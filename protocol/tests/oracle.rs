@@ -36,7 +36,7 @@ fn encode3(frame: &Frame3) -> Vec<u8> {
     bytes
 }
 
-fn written(reply: &Reply, resp: Resp) -> Vec<u8> {
+fn encode_with_gyre(reply: &Reply, resp: Resp) -> Vec<u8> {
     let mut out = Vec::new();
     reply.write(&mut Writer::new(&mut out, resp));
     out
@@ -175,7 +175,7 @@ proptest! {
 
     #[test]
     fn resp2_replies_match_the_oracle(reply in reply()) {
-        let ours = written(&reply, Resp::Two);
+        let ours = encode_with_gyre(&reply, Resp::Two);
         let frame = frame2(&reply);
         assert_eq!(resp2::decode::decode(&ours).expect("valid"), Some((frame.clone(), ours.len())));
         // The oracle encodes every null as `$-1`, and RESP3 types through their RESP2 frames.
@@ -186,7 +186,7 @@ proptest! {
 
     #[test]
     fn resp3_replies_match_the_oracle(reply in reply()) {
-        let ours = written(&reply, Resp::Three);
+        let ours = encode_with_gyre(&reply, Resp::Three);
         let frame = frame3(&reply);
         assert_eq!(resp3::decode::complete::decode(&ours).expect("valid"), Some((frame.clone(), ours.len())));
         if oracle_encodes_identically(&reply) {
@@ -197,10 +197,10 @@ proptest! {
     #[test]
     fn the_oracle_decodes_pushes_and_doubles(items in prop::collection::vec(leaf(), 1..6), value in any::<f64>()) {
         let push = Reply::Push([vec![Reply::bulk("invalidate")], items].concat());
-        let ours = written(&push, Resp::Three);
+        let ours = encode_with_gyre(&push, Resp::Three);
         assert_eq!(resp3::decode::complete::decode(&ours).expect("valid"), Some((frame3(&push), ours.len())));
         if !value.is_nan() {
-            let ours = written(&Reply::Double(value), Resp::Three);
+            let ours = encode_with_gyre(&Reply::Double(value), Resp::Three);
             let Some((Frame3::Double { data, .. }, _)) = resp3::decode::complete::decode(&ours).expect("valid") else {
                 panic!("{} is a double", ours.escape_ascii());
             };
@@ -213,7 +213,7 @@ proptest! {
 fn the_oracle_still_reserves_an_extra_byte_for_integers_near_10_to_the_15() {
     let frame = Frame2::Integer(999_999_999_999_999);
     assert_eq!(frame.encode_len(false), b":999999999999999\r\n".len() + 1);
-    assert_eq!(written(&Reply::Integer(999_999_999_999_999), Resp::Two), b":999999999999999\r\n");
+    assert_eq!(encode_with_gyre(&Reply::Integer(999_999_999_999_999), Resp::Two), b":999999999999999\r\n");
 }
 
 #[test]

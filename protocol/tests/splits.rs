@@ -77,7 +77,7 @@ fn resp_like() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// Streams of whole requests within [`SMALL`].
-fn valid() -> impl Strategy<Value = Vec<Vec<Vec<u8>>>> {
+fn valid_requests() -> impl Strategy<Value = Vec<Vec<Vec<u8>>>> {
     let argument = prop::collection::vec(any::<u8>(), 0..16);
     prop::collection::vec(prop::collection::vec(argument, 1..6), 0..8)
 }
@@ -97,7 +97,7 @@ fn encode(requests: &[Vec<Vec<u8>>]) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn valid_requests_round_trip_at_any_split_point(requests in valid()) {
+    fn valid_requests_round_trip_at_any_split_point(requests in valid_requests()) {
         let stream = encode(&requests);
         for split in 0..=stream.len() {
             let (first, second) = stream.split_at(split);

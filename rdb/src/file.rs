@@ -96,7 +96,7 @@ impl<R: Read> RdbReader<R> {
                 AUX => drop((source.string()?, source.string()?)),
                 FREQUENCY => drop(source.byte()?),
                 IDLE => drop(source.length()?),
-                MODULE_AUX => drop(value::module(source)?),
+                MODULE_AUX => drop(value::skip_module(source)?),
                 SLOT_INFO => drop((source.length()?, source.length()?, source.length()?)),
                 FUNCTION => return Ok(Some(FileItem::Library(source.string()?))),
                 code => {

@@ -270,19 +270,19 @@ mod tests {
 
     use super::*;
 
-    fn all(encoding: Encoding, bytes: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
+    fn unpack_all(encoding: Encoding, bytes: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
         PackedReader::new(encoding, bytes)?.map(|element| element.map(PackedElement::into_bytes)).collect()
     }
 
     #[test]
     fn legacy_encodings_are_decoded() {
         let zipmap = b"\x02\x03foo\x03\x00bar\x05hello\x05\x02world..\xff";
-        assert_eq!(all(Encoding::Zipmap, zipmap).unwrap(), [&b"foo"[..], b"bar", b"hello", b"world"]);
+        assert_eq!(unpack_all(Encoding::Zipmap, zipmap).unwrap(), [&b"foo"[..], b"bar", b"hello", b"world"]);
         let ziplist = b"\0\0\0\0\0\0\0\0\0\0\x00\x02ab\x04\xf3\x02\xfe\xff\x03\xc0\x00\x01\xfe\0\0\0\0\xf0\xff\xff\xff\xff";
-        assert_eq!(all(Encoding::Ziplist, ziplist).unwrap(), [&b"ab"[..], b"2", b"-1", b"256", b"-1"]);
+        assert_eq!(unpack_all(Encoding::Ziplist, ziplist).unwrap(), [&b"ab"[..], b"2", b"-1", b"256", b"-1"]);
         let integers = b"\x02\0\0\0\x02\0\0\0\xfe\xff\x05\x00";
-        assert_eq!(all(Encoding::Intset(0), integers).unwrap(), [&b"-2"[..], b"5"]);
-        assert!(all(Encoding::Intset(0), b"\x03\0\0\0\x01\0\0\0\0\0\0").is_err());
+        assert_eq!(unpack_all(Encoding::Intset(0), integers).unwrap(), [&b"-2"[..], b"5"]);
+        assert!(unpack_all(Encoding::Intset(0), b"\x03\0\0\0\x01\0\0\0\0\0\0").is_err());
     }
 
     proptest! {
@@ -299,14 +299,14 @@ mod tests {
                 builder.string(&vec![7; length]);
                 expected.push(vec![7; length]);
             }
-            prop_assert_eq!(all(Encoding::Listpack, &builder.finish()).unwrap(), expected);
+            prop_assert_eq!(unpack_all(Encoding::Listpack, &builder.finish()).unwrap(), expected);
         }
 
         #[test]
         fn unpacking_never_panics(mut bytes: Vec<u8>) {
             bytes.push(0xff);
             for encoding in [Encoding::Listpack, Encoding::Ziplist, Encoding::Zipmap, Encoding::Intset(0)] {
-                let _ = all(encoding, &bytes);
+                let _ = unpack_all(encoding, &bytes);
             }
         }
     }

@@ -12,7 +12,7 @@ pub(crate) static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CR
 /// Maximum preallocation for a string before its bytes have been read.
 const PREALLOCATION_BYTES_MAX: u64 = 64 << 10;
 /// The memory charged for each element of a collection, in addition to its bytes.
-const ELEMENT_BYTES: u64 = 32;
+const ELEMENT_OVERHEAD_BYTES: u64 = 32;
 
 /// A length, or the code of a special string encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,8 @@ impl<R: Read> Source<R> {
 
     /// Counts an element of `bytes` against the current value's memory limit.
     pub(crate) fn charge(&mut self, bytes: u64) -> Result<(), Error> {
-        let left = self.remaining_bytes.checked_sub(bytes).and_then(|left| left.checked_sub(ELEMENT_BYTES));
+        let left =
+            self.remaining_bytes.checked_sub(bytes).and_then(|left| left.checked_sub(ELEMENT_OVERHEAD_BYTES));
         self.remaining_bytes = left.ok_or(Error::TooLarge { bytes_max: self.value_bytes_max })?;
         Ok(())
     }
@@ -97,7 +98,7 @@ impl<R: Read> Source<R> {
         Ok(bytes)
     }
 
-    fn any_length(&mut self) -> Result<Length, Error> {
+    fn length_or_encoding(&mut self) -> Result<Length, Error> {
         let first = self.byte()?;
         let low = u64::from(first & 0x3f);
         Ok(match first >> 6 {
@@ -112,14 +113,14 @@ impl<R: Read> Source<R> {
 
     /// Reads a length, or another number in the length encoding.
     pub(crate) fn length(&mut self) -> Result<u64, Error> {
-        match self.any_length()? {
+        match self.length_or_encoding()? {
             Length::Plain(length) => Ok(length),
             Length::Special(_) => Err(Error::Malformed("expected a length, found a string encoding")),
         }
     }
 
     pub(crate) fn string(&mut self) -> Result<Vec<u8>, Error> {
-        let number = match self.any_length()? {
+        let number = match self.length_or_encoding()? {
             Length::Plain(length) => return self.bytes(length),
             Length::Special(0) => i8::from_le_bytes(self.array()?).into(),
             Length::Special(1) => i16::from_le_bytes(self.array()?).into(),

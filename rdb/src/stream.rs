@@ -43,7 +43,7 @@ pub struct StreamValue {
     pub entries: Vec<StreamEntry>,
     pub last_id: u128,
     /// The greatest ID that was deleted explicitly, or 0.
-    pub deleted_id: u128,
+    pub max_deleted_id: u128,
     /// How many entries were ever added.
     pub entries_added: u64,
     pub groups: Vec<ConsumerGroup>,
@@ -86,7 +86,7 @@ pub struct PendingEntry {
     /// The time of the last delivery, as a Unix time in milliseconds.
     pub delivered_ms: u64,
     /// The delivery count.
-    pub count: u64,
+    pub delivery_count: u64,
 }
 
 fn id(ms: u64, sequence: u64) -> u128 {
@@ -117,7 +117,7 @@ pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<
     stream.entries_added = stream.entries.len() as u64;
     if version >= Version::Two {
         let _first = take_id(source)?;
-        stream.deleted_id = take_id(source)?;
+        stream.max_deleted_id = take_id(source)?;
         stream.entries_added = source.length()?;
     }
     stream.groups = source.sequence(|source| read_group(source, version))?;
@@ -125,9 +125,13 @@ pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<
         skip_producers(source)?;
     }
     if version == Version::One {
-        let read: Vec<Option<u64>> =
-            stream.groups.iter().map(|group| stream.read_up_to(group.last_id)).collect();
-        stream.groups.iter_mut().zip(read).for_each(|(group, read)| group.entries_read = read);
+        let entries_read: Vec<Option<u64>> =
+            stream.groups.iter().map(|group| stream.entry_count_up_to(group.last_id)).collect();
+        stream
+            .groups
+            .iter_mut()
+            .zip(entries_read)
+            .for_each(|(group, entries_read)| group.entries_read = entries_read);
     }
     Ok(stream)
 }
@@ -135,7 +139,7 @@ pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<
 impl StreamValue {
     /// The number of entries up to `id`, in the cases where Redis 7.0 can infer it when loading an older
     /// stream encoding.
-    fn read_up_to(&self, id: u128) -> Option<u64> {
+    fn entry_count_up_to(&self, id: u128) -> Option<u64> {
         match self.entries.first() {
             None => Some(0),
             Some(_) if id == self.last_id => Some(self.entries_added),
@@ -200,11 +204,11 @@ fn read_entries<R: Read>(
 
 fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<ConsumerGroup, Error> {
     let (name, last_id) = (source.string()?, take_id(source)?);
-    let read = if version >= Version::Two { source.length()? } else { u64::MAX };
+    let entries_read = if version >= Version::Two { source.length()? } else { u64::MAX };
     let mut pending = source.sequence(|source| {
         let (id, delivered_ms) = (u128::from_be_bytes(source.array()?), u64::from_le_bytes(source.array()?));
         source.charge(0)?;
-        Ok(PendingEntry { id, consumer: usize::MAX, delivered_ms, count: source.length()? })
+        Ok(PendingEntry { id, consumer: usize::MAX, delivered_ms, delivery_count: source.length()? })
     })?;
     pending.sort_by_key(|pending| pending.id);
     let mut consumers = Vec::new();
@@ -241,7 +245,7 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Consu
     Ok(ConsumerGroup {
         name,
         last_id,
-        entries_read: Some(read).filter(|read| *read != u64::MAX),
+        entries_read: Some(entries_read).filter(|entries_read| *entries_read != u64::MAX),
         consumers,
         pending,
     })
@@ -255,7 +259,7 @@ fn put_id(out: &mut Vec<u8>, id: u128) {
 
 /// Appends `stream` in version two of the encoding, that of Redis 7.0.
 pub(crate) fn write(out: &mut Vec<u8>, stream: &StreamValue) {
-    let nodes = nodes(&stream.entries);
+    let nodes = split_into_nodes(&stream.entries);
     encode::put_length(out, nodes.len() as u64);
     for node in nodes {
         let Some(first) = node.first() else { continue };
@@ -265,14 +269,14 @@ pub(crate) fn write(out: &mut Vec<u8>, stream: &StreamValue) {
     encode::put_length(out, stream.entries.len() as u64);
     put_id(out, stream.last_id);
     put_id(out, stream.entries.first().map_or(0, |first| first.id));
-    put_id(out, stream.deleted_id);
+    put_id(out, stream.max_deleted_id);
     encode::put_length(out, stream.entries_added);
     encode::put_length(out, stream.groups.len() as u64);
     stream.groups.iter().for_each(|group| write_group(out, group));
 }
 
 /// Splits `entries` into stream nodes, each of which is stored as one listpack.
-fn nodes(entries: &[StreamEntry]) -> Vec<&[StreamEntry]> {
+fn split_into_nodes(entries: &[StreamEntry]) -> Vec<&[StreamEntry]> {
     let (mut nodes, mut rest) = (Vec::new(), entries);
     while !rest.is_empty() {
         let mut bytes = 0;
@@ -291,11 +295,11 @@ fn nodes(entries: &[StreamEntry]) -> Vec<&[StreamEntry]> {
 
 fn listpack(master: &StreamEntry, entries: &[StreamEntry]) -> Vec<u8> {
     let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-    let fields = |entry: &StreamEntry| entry.fields_and_values.len() / 2;
+    let field_count = |entry: &StreamEntry| entry.fields_and_values.len() / 2;
     let mut builder = ListpackBuilder::default();
     builder.integer(count(entries.len()));
     builder.integer(0);
-    builder.integer(count(fields(master)));
+    builder.integer(count(field_count(master)));
     master.fields_and_values.iter().step_by(2).for_each(|field| builder.string(field));
     builder.integer(0);
     let (master_ms, master_sequence) = parts(master.id);
@@ -308,9 +312,9 @@ fn listpack(master: &StreamEntry, entries: &[StreamEntry]) -> Vec<u8> {
         builder.integer(sequence.wrapping_sub(master_sequence).cast_signed());
         if has_same_fields {
             entry.fields_and_values.iter().skip(1).step_by(2).for_each(|value| builder.string(value));
-            builder.integer(count(fields(entry) + 3));
+            builder.integer(count(field_count(entry) + 3));
         } else {
-            builder.integer(count(fields(entry)));
+            builder.integer(count(field_count(entry)));
             entry.fields_and_values.iter().for_each(|item| builder.string(item));
             builder.integer(count(entry.fields_and_values.len() + 4));
         }
@@ -326,7 +330,7 @@ fn write_group(out: &mut Vec<u8>, group: &ConsumerGroup) {
     for pending in &group.pending {
         out.extend_from_slice(&pending.id.to_be_bytes());
         out.extend_from_slice(&pending.delivered_ms.to_le_bytes());
-        encode::put_length(out, pending.count);
+        encode::put_length(out, pending.delivery_count);
     }
     let mut by_consumer: Vec<Vec<u128>> = vec![Vec::new(); group.consumers.len()];
     for pending in &group.pending {

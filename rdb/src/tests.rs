@@ -112,13 +112,16 @@ fn streams_are_read_with_their_groups() {
         let is_old = *name == "redis-6.2";
         assert_eq!(stream.last_id, id(1_124, 249), "{name}");
         let (deleted, added) = if is_old { (0, 249) } else { (id(1_001, 2), 250) };
-        assert_eq!((stream.deleted_id, stream.entries_added), (deleted, added), "{name}");
+        assert_eq!((stream.max_deleted_id, stream.entries_added), (deleted, added), "{name}");
         let [group] = &stream.groups[..] else { panic!("{name}: {:?}", stream.groups) };
         assert_eq!((&group.name[..], group.last_id), (&b"group"[..], id(1_002, 5)), "{name}");
         let consumers: Vec<&[u8]> = group.consumers.iter().map(|consumer| &consumer.name[..]).collect();
         assert_eq!(consumers, [b"one", b"two"], "{name}");
-        let pending: Vec<(u128, usize, u64)> =
-            group.pending.iter().map(|pending| (pending.id, pending.consumer, pending.count)).collect();
+        let pending: Vec<(u128, usize, u64)> = group
+            .pending
+            .iter()
+            .map(|pending| (pending.id, pending.consumer, pending.delivery_count))
+            .collect();
         let expected =
             [(id(1_000, 0), 0, 1), (id(1_001, 3), 0, 1), (id(1_002, 4), 1, 1), (id(1_002, 5), 1, 1)];
         assert_eq!(pending, expected, "{name}");
@@ -152,14 +155,16 @@ fn files_round_trip_through_the_writer() {
             }
         }
         let written = writer.finish().unwrap();
-        let reread =
-            RdbReader::open(&written[..], VALUE_BYTES_MAX).unwrap().map(Result::unwrap).map(without_activity);
-        assert!(reread.eq(items.into_iter().map(without_activity)), "{name}");
+        let reread = RdbReader::open(&written[..], VALUE_BYTES_MAX)
+            .unwrap()
+            .map(Result::unwrap)
+            .map(without_active_times);
+        assert!(reread.eq(items.into_iter().map(without_active_times)), "{name}");
     }
 }
 
 /// Clears the consumers' active times, which the encoder does not write.
-fn without_activity(mut item: FileItem) -> FileItem {
+fn without_active_times(mut item: FileItem) -> FileItem {
     if let FileItem::Entry(DumpEntry { value: Ok(Value::Stream(stream)), .. }) = &mut item {
         let consumers = stream.groups.iter_mut().flat_map(|group| &mut group.consumers);
         consumers.for_each(|consumer| consumer.active_ms = None);
@@ -187,8 +192,8 @@ fn corrupt_files_are_rejected() {
         assert!(matches!(error_of(&file[..end]), Some(Error::Truncated)), "{end}");
     }
     let mut flipped = file.to_vec();
-    let text = file.windows(4).position(|item| item == b"text").unwrap();
-    flipped[text] ^= 1;
+    let position = file.windows(4).position(|item| item == b"text").unwrap();
+    flipped[position] ^= 1;
     assert!(matches!(error_of(&flipped), Some(Error::Checksum)));
     assert!(matches!(error_of(b"SQLite format 3"), Some(Error::NotRdb)));
 }
@@ -279,17 +284,20 @@ fn stream() -> impl Strategy<Value = StreamValue> {
                 .map(|(id, fields)| StreamEntry { id, fields_and_values: flatten(fields) })
                 .collect();
             let groups =
-                groups.into_iter().map(|(name, last_id, read, pending)| {
-                    let consumer =
-                        |name: &[u8]| StreamConsumer { name: name.to_vec(), seen_ms: read, active_ms: None };
+                groups.into_iter().map(|(name, last_id, entries_read, pending)| {
+                    let consumer = |name: &[u8]| StreamConsumer {
+                        name: name.to_vec(),
+                        seen_ms: entries_read,
+                        active_ms: None,
+                    };
                     let pending = pending.into_iter().map(|(id, (consumer, delivered_ms, count))| {
-                        PendingEntry { id, consumer, delivered_ms, count }
+                        PendingEntry { id, consumer, delivered_ms, delivery_count: count }
                     });
                     let consumers = vec![consumer(b"a"), consumer(b"b")];
                     ConsumerGroup {
                         name,
                         last_id,
-                        entries_read: read.checked_sub(1),
+                        entries_read: entries_read.checked_sub(1),
                         consumers,
                         pending: pending.collect(),
                     }
@@ -297,7 +305,7 @@ fn stream() -> impl Strategy<Value = StreamValue> {
             StreamValue {
                 entries,
                 last_id,
-                deleted_id: last_id / 2,
+                max_deleted_id: last_id / 2,
                 entries_added: added,
                 groups: groups.collect(),
             }

@@ -30,7 +30,10 @@ pub(crate) fn read<R: Read>(
         3 => Value::SortedSet(source.sequence(|source| Ok((source.string()?, text_score(source)?)))?),
         4 => Value::Hash(source.sequence(|source| Ok((source.string()?, source.string()?)))?),
         5 => Value::SortedSet(source.sequence(|source| Ok((source.string()?, binary_score(source)?)))?),
-        7 => return module(source).map(|module| Err(Unsupported(format!("a value of the module {module}")))),
+        7 => {
+            return skip_module(source)
+                .map(|module| Err(Unsupported(format!("a value of the module {module}"))));
+        }
         9 => hash(source, Encoding::Zipmap)?,
         10 => Value::List(elements(source, Encoding::Ziplist)?),
         11 => Value::Set(elements(source, Encoding::Intset(0))?),
@@ -49,9 +52,11 @@ pub(crate) fn read<R: Read>(
                 let (field, value) = (source.string()?, source.string()?);
                 Ok((field, value, i64::from_le_bytes(source.array()?) != -1))
             })?;
-            return Ok(without_expiry(fields));
+            return Ok(reject_field_expiry(fields));
         }
-        24 | 25 if dialect == Dialect::Redis => return expiring_fields(source, code).map(without_expiry),
+        24 | 25 if dialect == Dialect::Redis => {
+            return expiring_fields(source, code).map(reject_field_expiry);
+        }
         26 if dialect == Dialect::Redis => Value::Stream(stream::read(source, Version::Four)?),
         27 if dialect == Dialect::Redis => Value::Stream(stream::read(source, Version::Five)?),
         _ => return Err(Error::UnknownType(code)),
@@ -138,7 +143,7 @@ fn expiring_fields<R: Read>(source: &mut Source<R>, code: u8) -> Result<Vec<Expi
     Ok(fields)
 }
 
-fn without_expiry(fields: Vec<ExpiringField>) -> Result<Value, Unsupported> {
+fn reject_field_expiry(fields: Vec<ExpiringField>) -> Result<Value, Unsupported> {
     if fields.iter().any(|(.., expires)| *expires) {
         return Err(Unsupported("a hash with per-field expiry".into()));
     }
@@ -146,7 +151,7 @@ fn without_expiry(fields: Vec<ExpiringField>) -> Result<Value, Unsupported> {
 }
 
 /// Skips the data of a module, and returns the module's name.
-pub(crate) fn module<R: Read>(source: &mut Source<R>) -> Result<String, Error> {
+pub(crate) fn skip_module<R: Read>(source: &mut Source<R>) -> Result<String, Error> {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     // The module ID is nine 6-bit characters and a 10-bit version.
     let id = source.length()?;

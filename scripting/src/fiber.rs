@@ -126,8 +126,8 @@ impl From<mlua::Error> for ExecutionError {
 }
 
 impl From<NativeError> for ExecutionError {
-    fn from(failure: NativeError) -> Self {
-        Self::Message(format!("ERR {failure}"))
+    fn from(error: NativeError) -> Self {
+        Self::Message(format!("ERR {error}"))
     }
 }
 
@@ -174,11 +174,11 @@ impl<'a> Sandbox<'a> {
         self.run.begin(call);
         let outcome = self.execute(call, &mut functions, &mut reservation);
         let name = || match &call.code {
-            ScriptCode::Script(source) | ScriptCode::Check(source) => source.sha().to_string(),
+            ScriptCode::Script(source) | ScriptCode::CompileOnly(source) => source.sha().to_string(),
             ScriptCode::Library(_) => String::new(),
             ScriptCode::Function { name, .. } => name.clone(),
         };
-        let result = outcome.map_err(|failure| match failure {
+        let result = outcome.map_err(|error| match error {
             ExecutionError::Message(text) => text,
             ExecutionError::Raised(raised) => Self::format_raised_error(&raised, &name()),
             ExecutionError::Lua(error) => {
@@ -205,26 +205,29 @@ impl<'a> Sandbox<'a> {
             // without using the budget.
             self.chunks.clear();
             self.compiled.clear()?;
-            self.collect()?;
+            self.collect_garbage()?;
         }
         let code = match &call.code {
-            ScriptCode::Script(source) | ScriptCode::Check(source) => self.compiled(source, false)?,
+            ScriptCode::Script(source) | ScriptCode::CompileOnly(source) => self.compiled(source, false)?,
             ScriptCode::Library(source) | ScriptCode::Function { library: source, .. } => {
                 self.compiled(source, true)?
             }
         };
-        if let ScriptCode::Check(_) = &call.code {
+        if let ScriptCode::CompileOnly(_) = &call.code {
             return Ok(Reply::Ok);
         }
         let bytes = call.keys.iter().chain(&call.arguments).map(|text| VALUE_BYTES + text.len()).sum();
-        let (keys, arguments) = meter
-            .with_reserved_heap(bytes, || Ok((self.strings(&call.keys)?, self.strings(&call.arguments)?)))?;
+        let (keys, arguments) = meter.with_reserved_heap(bytes, || {
+            Ok((self.string_table(&call.keys)?, self.string_table(&call.arguments)?))
+        })?;
         let (is_ok, value): (bool, Value) = meter.protected(|| match &call.code {
             ScriptCode::Library(_) => self.load_library.call(code),
             ScriptCode::Function { name, .. } => {
                 self.run_function.call((code, name.as_str(), keys, arguments))
             }
-            ScriptCode::Script(_) | ScriptCode::Check(_) => self.run_script.call((code, keys, arguments)),
+            ScriptCode::Script(_) | ScriptCode::CompileOnly(_) => {
+                self.run_script.call((code, keys, arguments))
+            }
         })?;
         if !is_ok {
             return Err(ExecutionError::Raised(value));
@@ -236,7 +239,7 @@ impl<'a> Sandbox<'a> {
                 false => Ok(Reply::Ok),
             };
         }
-        Ok(self.run.names.reply(value, self.run.resp(), reservation)?)
+        Ok(self.run.field_names.to_reply(value, self.run.resp(), reservation)?)
     }
 
     /// Returns the compiled script or library from the cache, or compiles it.
@@ -269,7 +272,7 @@ impl<'a> Sandbox<'a> {
         Ok(function)
     }
 
-    fn strings(&self, strings: &[Vec<u8>]) -> Result<Table, NativeError> {
+    fn string_table(&self, strings: &[Vec<u8>]) -> Result<Table, NativeError> {
         let table = self.lua.create_table_with_capacity(strings.len(), 0)?;
         for (index, text) in strings.iter().enumerate() {
             Work::new().charge_checked(10)?;
@@ -301,12 +304,12 @@ impl<'a> Sandbox<'a> {
     /// Collects garbage if the heap is large. Returns whether the interpreter is small enough to reuse.
     fn shrink_heap(&self) -> bool {
         self.lua.used_memory() <= IDLE_BYTES_MAX
-            || self.collect().is_ok() && self.lua.used_memory() <= RETAINED_BYTES_MAX
+            || self.collect_garbage().is_ok() && self.lua.used_memory() <= RETAINED_BYTES_MAX
     }
 
     /// Collects garbage until the heap stops shrinking: each cycle only halves Lua's string table and scratch
     /// buffer.
-    fn collect(&self) -> mlua::Result<()> {
+    fn collect_garbage(&self) -> mlua::Result<()> {
         self.reset.call::<()>(())?;
         loop {
             let before = self.lua.used_memory();

@@ -5,7 +5,7 @@ use mlua::{Table, Value};
 
 use crate::memory::BufferReservation;
 use crate::meter::Work;
-use crate::native::{MESSAGE_BYTES_MAX, NativeError, lossy};
+use crate::native::{MESSAGE_BYTES_MAX, NativeError, lossy_string};
 use crate::number;
 use crate::to_lua::FieldNames;
 
@@ -28,7 +28,7 @@ struct ReplyBuilder<'a> {
 impl FieldNames {
     /// Converts `value` to a reply in the RESP version that the script has selected. The reply's memory is
     /// charged to `reservation`.
-    pub(crate) fn reply(
+    pub(crate) fn to_reply(
         &self,
         value: Value,
         resp: Resp,
@@ -117,7 +117,7 @@ impl ReplyBuilder<'_> {
     }
 
     fn message(&mut self, bytes: &[u8]) -> Result<String, NativeError> {
-        let text = lossy(bytes);
+        let text = lossy_string(bytes);
         self.reservation.grow(text.capacity())?;
         Ok(text)
     }
@@ -128,7 +128,7 @@ impl ReplyBuilder<'_> {
                 "a status reply or big number is limited to {MESSAGE_BYTES_MAX} bytes; return a string instead"
             )));
         }
-        let line = lossy(bytes).replace(['\r', '\n'], " ");
+        let line = lossy_string(bytes).replace(['\r', '\n'], " ");
         self.reservation.grow(line.capacity())?;
         Ok(line)
     }

@@ -8,7 +8,7 @@ use mlua::{Lua, LuaString, Scope, Table};
 use crate::fiber::compile;
 use crate::memory::Buffer;
 use crate::meter::{SLICE_BYTES, Work};
-use crate::native::{Arguments, NativeError, lossy, register, script_location};
+use crate::native::{Arguments, NativeError, lossy_string, register, script_location};
 use crate::run::RunState;
 use crate::shebang::ScriptFlags;
 use crate::source::TEXT_BYTES_MAX;
@@ -27,13 +27,14 @@ pub(crate) fn functions<'scope, 'env>(
     host.raw_set("math", redis::math(lua, scope, run)?)?;
     host.raw_set("bit", bit::library(lua)?)?;
     host.raw_set("struct", structs::library(lua)?)?;
-    host.raw_set("cjson", json::library(lua, &run.json)?)?;
+    host.raw_set("cjson", json::library(lua, &run.json_settings)?)?;
     host.raw_set("cmsgpack", msgpack::library(lua)?)?;
     host.raw_set("new_cjson", lua.create_function(|lua, ()| json::library(lua, &Rc::default()))?)?;
 
     host.raw_set("clock", scope.create_function(|_, ()| Ok(run.clock()))?)?;
     host.raw_set("location", lua.create_function(|lua, ()| Ok(script_location(lua).unzip()))?)?;
-    let is_flag = |_: &Lua, name: LuaString| Ok(ScriptFlags::from_name(&lossy(&name.as_bytes())).is_some());
+    let is_flag =
+        |_: &Lua, name: LuaString| Ok(ScriptFlags::from_name(&lossy_string(&name.as_bytes())).is_some());
     host.raw_set("is_flag", lua.create_function(is_flag)?)?;
     let compile = |lua: &Lua, code: LuaString| {
         Ok(match compile(lua, run.chunk_name(), &code.as_bytes()) {
@@ -47,7 +48,9 @@ pub(crate) fn functions<'scope, 'env>(
     register(lua, &host, "search", pattern::search_next)?;
     register(lua, &host, "gsub", pattern::substitute)?;
     register(lua, &host, "rep", repeat)?;
-    register(lua, &host, "raise", |args| Err::<(), _>(NativeError::new(lossy(&args.text(1)?.as_bytes()))))?;
+    register(lua, &host, "raise", |args| {
+        Err::<(), _>(NativeError::new(lossy_string(&args.text(1)?.as_bytes())))
+    })?;
     Ok(host)
 }
 

@@ -44,7 +44,7 @@ pub enum ScriptCode {
     /// A script.
     Script(ScriptSource),
     /// A script that is only compiled: the result is `OK`.
-    Check(ScriptSource),
+    CompileOnly(ScriptSource),
     /// A function library (`FUNCTION LOAD`), which is loaded to list [its
     /// functions](ScriptOutput::functions).
     Library(ScriptSource),

@@ -16,9 +16,9 @@ pub const MEMORY_BYTES_MAX: usize = 256 << 20;
 
 /// Memory that does not count against the budget, so that small scripts can run while the budget is
 /// exhausted.
-const FREE_BYTES: usize = 512 << 10;
+const BUDGET_EXEMPT_BYTES: usize = 512 << 10;
 /// The heap limit and the reservation change in multiples of this.
-const STEP_BYTES: usize = 64 << 10;
+const RESERVATION_STEP_BYTES: usize = 64 << 10;
 /// A [`Buffer`] doubles up to this size. Above it, it grows by a quarter, so that little of the limit is left
 /// unused.
 const DOUBLING_BYTES_MAX: usize = 1 << 20;
@@ -70,12 +70,15 @@ impl MemoryAccount {
         if total_bytes > MEMORY_BYTES_MAX {
             return Err(MemoryLimit::Heap);
         }
-        self.resize(total_bytes.next_multiple_of(STEP_BYTES), self.buffer_bytes)
+        self.resize(total_bytes.next_multiple_of(RESERVATION_STEP_BYTES), self.buffer_bytes)
     }
 
     /// Lowers the reservation for the heap to about `total_bytes`, if it is larger.
     pub(crate) fn shrink_heap(&mut self, total_bytes: usize) {
-        self.shrink(self.heap_bytes.min(total_bytes.next_multiple_of(STEP_BYTES)), self.buffer_bytes);
+        self.shrink(
+            self.heap_bytes.min(total_bytes.next_multiple_of(RESERVATION_STEP_BYTES)),
+            self.buffer_bytes,
+        );
     }
 
     pub(crate) fn grow_buffers(&mut self, bytes: usize) -> Result<(), MemoryLimit> {
@@ -96,7 +99,8 @@ impl MemoryAccount {
     fn resize(&mut self, heap_bytes: usize, buffer_bytes: usize) -> Result<(), MemoryLimit> {
         // Round the buffers down to whole steps, so that small buffers never touch the budget's shared
         // counter.
-        let needed = (heap_bytes + buffer_bytes / STEP_BYTES * STEP_BYTES).saturating_sub(FREE_BYTES);
+        let needed = (heap_bytes + buffer_bytes / RESERVATION_STEP_BYTES * RESERVATION_STEP_BYTES)
+            .saturating_sub(BUDGET_EXEMPT_BYTES);
         let reserved = self.reservation.bytes();
         if needed > reserved {
             self.reservation.grow(needed - reserved).map_err(|_| MemoryLimit::Budget)?;

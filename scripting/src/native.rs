@@ -54,8 +54,8 @@ impl NativeError {
                 if let Self::Reply { is_from_command, .. } = self {
                     return Ok(error_table(lua, text, is_from_command)?);
                 }
-                let location =
-                    caller(lua).map(|(source, line)| format!("{}:{line}: ", source.trim_start_matches('@')));
+                let location = caller_location(lua)
+                    .map(|(source, line)| format!("{}:{line}: ", source.trim_start_matches('@')));
                 Ok(Value::String(lua.create_string(location.unwrap_or_default() + text)?))
             })
         })
@@ -86,7 +86,7 @@ pub(crate) fn script_location(lua: &Lua) -> Option<(String, usize)> {
 
 /// The script location that called the current function. Skips frames of the sandbox, and returns `None` if
 /// the caller is a C function.
-fn caller(lua: &Lua) -> Option<(String, usize)> {
+fn caller_location(lua: &Lua) -> Option<(String, usize)> {
     (1..STACK_SEARCH_DEPTH_MAX)
         .map_while(|level| {
             lua.inspect_stack(level, |frame| (frame.source().what != "C").then(|| line_of(frame)))?
@@ -122,9 +122,9 @@ pub(crate) fn to_lua_results(
 /// The message of an error, without the context and traceback that `mlua` adds.
 pub(crate) fn error_message(error: &mlua::Error) -> String {
     match error {
-        mlua::Error::SyntaxError { message, .. } => lossy(message.as_bytes()),
+        mlua::Error::SyntaxError { message, .. } => lossy_string(message.as_bytes()),
         mlua::Error::RuntimeError(text) | mlua::Error::MemoryError(text) => {
-            lossy(text.split("\nstack traceback:").next().unwrap_or_default().as_bytes())
+            lossy_string(text.split("\nstack traceback:").next().unwrap_or_default().as_bytes())
         }
         mlua::Error::CallbackError { cause, .. } => error_message(cause),
         other => other.to_string(),
@@ -229,7 +229,7 @@ pub(crate) fn type_name(value: &Value) -> &'static str {
 /// Converts a string or a number to an error message. `None` for other types.
 pub(crate) fn message_of(value: &Value) -> Option<String> {
     match value {
-        Value::String(text) => Some(lossy(&text.as_bytes())),
+        Value::String(text) => Some(lossy_string(&text.as_bytes())),
         Value::Integer(number) => Some(number::format(number::from_integer(*number), 14)),
         Value::Number(number) => Some(number::format(*number, 14)),
         _ => None,
@@ -244,6 +244,6 @@ pub(crate) fn truncated(bytes: &[u8]) -> &[u8] {
 }
 
 /// `bytes` as the text of an error: [`truncated`], with invalid UTF-8 replaced.
-pub(crate) fn lossy(bytes: &[u8]) -> String {
+pub(crate) fn lossy_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(truncated(bytes)).into_owned()
 }

@@ -22,7 +22,7 @@ pub(crate) fn find(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
     const SPECIAL: &[u8] = b"^$*+?.([%-";
     let (subject, pattern) = (args.text(1)?, args.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
-    let from = start(args, subject.len())?;
+    let from = parse_start(args, subject.len())?;
     let work = Work::new();
     let is_plain = !matches!(args.get(4), Value::Nil | Value::Boolean(false)) || {
         let head = work.until_nul(&pattern);
@@ -37,7 +37,7 @@ pub(crate) fn find(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
     }
     let found = find_plain(subject.get(from..).unwrap_or_default(), &pattern, work)?;
     Ok(MultiValue::from_vec(match found {
-        Some(at) => vec![position(from + at + 1), position(from + at + pattern.len())],
+        Some(at) => vec![lua_position(from + at + 1), lua_position(from + at + pattern.len())],
         None => vec![Value::Nil],
     }))
 }
@@ -65,7 +65,7 @@ fn find_plain(subject: &[u8], needle: &[u8], work: Work) -> Result<Option<usize>
 pub(crate) fn match_first(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
     let (subject, pattern) = (args.text(1)?, args.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
-    let from = start(args, subject.len())?;
+    let from = parse_start(args, subject.len())?;
     let mut matcher = Matcher::new(&subject, &pattern, true);
     let Some((start, end)) = matcher.search(from)? else { return Ok(MultiValue::from_vec(vec![Value::Nil])) };
     let count = matcher.captures.len().max(1);
@@ -116,14 +116,14 @@ pub(crate) fn substitute(args: &Arguments<'_>) -> Result<MultiValue, NativeError
 }
 
 /// Parses the third argument of `find` and `match`: the start position, counted from the end if negative.
-fn start(args: &Arguments<'_>, length: usize) -> Result<usize, NativeError> {
+fn parse_start(args: &Arguments<'_>, length: usize) -> Result<usize, NativeError> {
     let init = args.optional_integer(3, 1)?;
     let length = i64::try_from(length).unwrap_or(i64::MAX);
     let from = if init < 0 { length.saturating_add(init) } else { init - 1 };
     Ok(usize::try_from(from.clamp(0, length)).unwrap_or(0))
 }
 
-fn position(position: usize) -> Value {
+fn lua_position(position: usize) -> Value {
     Value::Integer(i64::try_from(position).unwrap_or(i64::MAX))
 }
 
@@ -179,7 +179,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    fn at(&self, position: usize) -> Option<u8> {
+    fn pattern_byte(&self, position: usize) -> Option<u8> {
         self.pattern.get(position).copied()
     }
 
@@ -197,23 +197,23 @@ impl<'a> Matcher<'a> {
     fn match_loop(&mut self, mut s: usize, mut p: usize) -> MatchResult {
         loop {
             self.work.charge_checked(1)?;
-            match self.at(p) {
+            match self.pattern_byte(p) {
                 None => return Ok(Some(s)),
-                Some(b'(') if self.at(p + 1) == Some(b')') => {
-                    return self.open(s, p + 2, CaptureEnd::Position);
+                Some(b'(') if self.pattern_byte(p + 1) == Some(b')') => {
+                    return self.open_capture(s, p + 2, CaptureEnd::Position);
                 }
-                Some(b'(') => return self.open(s, p + 1, CaptureEnd::Open),
-                Some(b')') => return self.close(s, p + 1),
+                Some(b'(') => return self.open_capture(s, p + 1, CaptureEnd::Open),
+                Some(b')') => return self.close_capture(s, p + 1),
                 Some(b'$') if p + 1 == self.pattern.len() => {
                     return Ok((s == self.subject.len()).then_some(s));
                 }
-                Some(b'%') if self.at(p + 1) == Some(b'b') => {
+                Some(b'%') if self.pattern_byte(p + 1) == Some(b'b') => {
                     let Some(end) = self.balanced(s, p + 2)? else { return Ok(None) };
                     (s, p) = (end, p + 4);
                     continue;
                 }
-                Some(b'%') if self.at(p + 1) == Some(b'f') => {
-                    if self.at(p + 2) != Some(b'[') {
+                Some(b'%') if self.pattern_byte(p + 1) == Some(b'f') => {
+                    if self.pattern_byte(p + 2) != Some(b'[') {
                         return Err(NativeError::new("missing '[' after '%f' in pattern"));
                     }
                     let end = self.item_end(p + 2)?;
@@ -226,7 +226,7 @@ impl<'a> Matcher<'a> {
                     p = end;
                     continue;
                 }
-                Some(b'%') if self.at(p + 1).is_some_and(|digit| digit.is_ascii_digit()) => {
+                Some(b'%') if self.pattern_byte(p + 1).is_some_and(|digit| digit.is_ascii_digit()) => {
                     let Some(end) = self.back_reference(s, p + 1)? else { return Ok(None) };
                     (s, p) = (end, p + 2);
                     continue;
@@ -234,7 +234,7 @@ impl<'a> Matcher<'a> {
                 Some(_) => {}
             }
             let end = self.item_end(p)?;
-            match self.at(end) {
+            match self.pattern_byte(end) {
                 Some(b'?') => {
                     if self.matches_single(s, p, end)
                         && let Some(found) = self.match_from(s + 1, end + 1)?
@@ -284,7 +284,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn open(&mut self, s: usize, p: usize, end: CaptureEnd) -> MatchResult {
+    fn open_capture(&mut self, s: usize, p: usize, end: CaptureEnd) -> MatchResult {
         if self.captures.len() >= CAPTURES_MAX {
             return Err(NativeError::new("too many captures"));
         }
@@ -297,7 +297,7 @@ impl<'a> Matcher<'a> {
         Ok(found)
     }
 
-    fn close(&mut self, s: usize, p: usize) -> MatchResult {
+    fn close_capture(&mut self, s: usize, p: usize) -> MatchResult {
         let index = self
             .captures
             .iter()
@@ -319,7 +319,7 @@ impl<'a> Matcher<'a> {
 
     /// Matches `%bxy` (text between balanced delimiters), whose `x` is at `p`.
     fn balanced(&self, s: usize, p: usize) -> MatchResult {
-        let (Some(open), Some(close)) = (self.at(p), self.at(p + 1)) else {
+        let (Some(open), Some(close)) = (self.pattern_byte(p), self.pattern_byte(p + 1)) else {
             return Err(NativeError::new("unbalanced pattern"));
         };
         let mut rest = self.subject.iter().enumerate().skip(s);
@@ -343,7 +343,7 @@ impl<'a> Matcher<'a> {
 
     /// Matches a back-reference (`%1` to `%9`), whose digit is at `p`.
     fn back_reference(&self, s: usize, p: usize) -> MatchResult {
-        let index = self.at(p).and_then(|digit| usize::from(digit).checked_sub(usize::from(b'1')));
+        let index = self.pattern_byte(p).and_then(|digit| usize::from(digit).checked_sub(usize::from(b'1')));
         let (start, end) = match index.and_then(|index| self.captures.get(index)) {
             Some((start, CaptureEnd::At(end))) => (start, end),
             Some((_, CaptureEnd::Position)) => return Ok(None),
@@ -357,25 +357,25 @@ impl<'a> Matcher<'a> {
 
     /// The end of the pattern item at `p`, which is a single character, a `%` escape, or a set.
     fn item_end(&self, p: usize) -> Result<usize, NativeError> {
-        match self.at(p) {
-            Some(b'%') if self.at(p + 1).is_none() => {
+        match self.pattern_byte(p) {
+            Some(b'%') if self.pattern_byte(p + 1).is_none() => {
                 Err(NativeError::new("malformed pattern (ends with '%')"))
             }
             Some(b'%') => Ok(p + 2),
             Some(b'[') => {
                 let mut at = p + 1;
-                if self.at(at) == Some(b'^') {
+                if self.pattern_byte(at) == Some(b'^') {
                     at += 1;
                 }
                 loop {
                     self.work.charge_checked(1)?;
                     // The first character may be `]`.
-                    match self.at(at) {
+                    match self.pattern_byte(at) {
                         None => return Err(NativeError::new("malformed pattern (missing ']')")),
                         Some(b'%') => at += 2,
                         Some(_) => at += 1,
                     }
-                    if self.at(at) == Some(b']') {
+                    if self.pattern_byte(at) == Some(b']') {
                         return Ok(at + 1);
                     }
                 }
@@ -387,9 +387,9 @@ impl<'a> Matcher<'a> {
     /// Whether the subject's byte at `s` matches the pattern item from `p` to `end`.
     fn matches_single(&self, s: usize, p: usize, end: usize) -> bool {
         let Some(byte) = self.subject.get(s).copied() else { return false };
-        match self.at(p) {
+        match self.pattern_byte(p) {
             Some(b'.') => true,
-            Some(b'%') => self.at(p + 1).is_some_and(|class| matches_class(byte, class)),
+            Some(b'%') => self.pattern_byte(p + 1).is_some_and(|class| matches_class(byte, class)),
             Some(b'[') => self.in_set(byte, p, end - 1),
             other => other == Some(byte),
         }
@@ -397,32 +397,32 @@ impl<'a> Matcher<'a> {
 
     /// Whether `byte` is in the set from its `[` at `p` to its `]` at `last`.
     fn in_set(&self, byte: u8, mut p: usize, last: usize) -> bool {
-        let is_member = self.at(p + 1) != Some(b'^');
-        if !is_member {
+        let result_if_found = self.pattern_byte(p + 1) != Some(b'^');
+        if !result_if_found {
             p += 1;
         }
         p += 1;
         while p < last {
             self.work.charge(1);
-            let Some(current) = self.at(p) else { break };
+            let Some(current) = self.pattern_byte(p) else { break };
             if current == b'%' {
-                if self.at(p + 1).is_some_and(|class| matches_class(byte, class)) {
-                    return is_member;
+                if self.pattern_byte(p + 1).is_some_and(|class| matches_class(byte, class)) {
+                    return result_if_found;
                 }
                 p += 2;
-            } else if self.at(p + 1) == Some(b'-') && p + 2 < last {
-                if self.at(p + 2).is_some_and(|high| (current..=high).contains(&byte)) {
-                    return is_member;
+            } else if self.pattern_byte(p + 1) == Some(b'-') && p + 2 < last {
+                if self.pattern_byte(p + 2).is_some_and(|high| (current..=high).contains(&byte)) {
+                    return result_if_found;
                 }
                 p += 3;
             } else {
                 if current == byte {
-                    return is_member;
+                    return result_if_found;
                 }
                 p += 1;
             }
         }
-        !is_member
+        !result_if_found
     }
 
     /// Capture `index` of the match from `start` to `end`. If the pattern has no captures, index 0 is the
@@ -443,13 +443,13 @@ impl<'a> Matcher<'a> {
         self.work.charge_checked(20)?;
         Ok(match self.captured(index, start, end)? {
             Capture::Text(text) => Value::String(lua.create_string(text)?),
-            Capture::Position(at) => position(at),
+            Capture::Position(at) => lua_position(at),
         })
     }
 
     /// The first and the last position of the match, and its captures.
     fn results(&self, lua: &Lua, start: usize, end: usize) -> Result<MultiValue, NativeError> {
-        let ends = [Ok(position(start + 1)), Ok(position(end))];
+        let ends = [Ok(lua_position(start + 1)), Ok(lua_position(end))];
         let captures = (0..self.captures.len()).map(|index| self.capture(lua, index, start, end));
         ends.into_iter().chain(captures).collect()
     }

@@ -47,12 +47,12 @@ impl Random {
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::text;
+    use crate::testing::eval_string;
 
     #[test]
     fn numbers_lie_within_their_bounds() {
         assert_eq!(
-            text(
+            eval_string(
                 "for _ = 1, 1000 do
                    local a, b, c = math.random(), math.random(6), math.random(-2, -1)
                    assert(a >= 0 and a < 1 and b >= 1 and b <= 6 and b % 1 == 0 and (c == -2 or c == -1))
@@ -66,6 +66,6 @@ mod tests {
     #[test]
     fn a_seed_gives_the_same_numbers_as_in_redis() {
         let script = "math.randomseed(1234) return math.random(1e6) .. ' ' .. math.random(1e6)";
-        assert_eq!(text(script), "740877 214535");
+        assert_eq!(eval_string(script), "740877 214535");
     }
 }

@@ -7,7 +7,7 @@ use mlua::{Lua, MultiValue, Scope, Table, Value};
 use crate::interpreter::ScriptLogLevel;
 use crate::memory::BufferReservation;
 use crate::meter::{SLICE_BYTES, Work};
-use crate::native::{Arguments, NativeError, lossy, to_lua_results, truncated};
+use crate::native::{Arguments, NativeError, lossy_string, to_lua_results, truncated};
 use crate::number;
 use crate::run::RunState;
 use crate::source::Sha;
@@ -33,18 +33,18 @@ pub(crate) fn library<'scope, 'env>(
     let registrar = Registrar { scope, run, table: &table };
     registrar.register("call", |run, args| call(run, args, None))?;
     registrar.register("pcall", |run, args| match call(run, args, None) {
-        Err(failure @ NativeError::Reply { .. }) => failure.into_value(args.lua),
+        Err(error @ NativeError::Reply { .. }) => error.into_value(args.lua),
         outcome => outcome,
     })?;
     registrar.register("sha1hex", sha1hex)?;
     registrar.register("error_reply", |_, args| match (args.len(), args.get(1)) {
         (1, Value::String(text)) => {
-            Ok(error_table(args.lua, &lossy(&error_text(truncated(&text.as_bytes()))), false)?)
+            Ok(error_table(args.lua, &lossy_string(&error_text(truncated(&text.as_bytes()))), false)?)
         }
         _ => Ok(error_table(args.lua, "ERR wrong number or type of arguments", false)?),
     })?;
     registrar.register("status_reply", |run, args| match (args.len(), args.get(1)) {
-        (1, Value::String(text)) => Ok(run.names.status(args.lua, text)?),
+        (1, Value::String(text)) => Ok(run.field_names.status(args.lua, text)?),
         _ => Ok(error_table(args.lua, "ERR wrong number or type of arguments", false)?),
     })?;
     registrar.register("log", log)?;
@@ -173,17 +173,17 @@ fn call(run: &RunState<'_>, args: &Arguments<'_>, prefix: Option<&[u8]>) -> Resu
         run.meter.call(command_args(args, prefix, &mut reservation)?)?
     };
     if let Reply::Error(text) = &reply {
-        let text = lossy(&error_text(truncated(text.as_bytes())));
+        let text = lossy_string(&error_text(truncated(text.as_bytes())));
         return Err(NativeError::Reply { text, is_from_command: true });
     }
     if matches!(reply, Reply::Integer(_) | Reply::Null) {
         // These take no memory in Lua.
-        return Ok(run.names.value(args.lua, &reply, run.resp())?);
+        return Ok(run.field_names.to_lua(args.lua, &reply, run.resp())?);
     }
     // The reply and its copy in Lua exist at the same time, also during pauses.
     let (bytes, mut reservation) = (reply_bytes(&reply), BufferReservation::default());
     reservation.grow(bytes)?;
-    run.meter.with_reserved_heap(bytes, || Ok(run.names.value(args.lua, &reply, run.resp())?))
+    run.meter.with_reserved_heap(bytes, || Ok(run.field_names.to_lua(args.lua, &reply, run.resp())?))
 }
 
 /// Converts Lua arguments to command arguments, as Redis does.

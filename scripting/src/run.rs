@@ -23,9 +23,9 @@ const LOG_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct RunState<'y> {
     pub(crate) meter: &'y Meter<'y>,
     /// The names of the fields that replies have in Lua.
-    pub(crate) names: FieldNames,
+    pub(crate) field_names: FieldNames,
     /// The script's `cjson` settings.
-    pub(crate) json: Rc<Cell<json::Settings>>,
+    pub(crate) json_settings: Rc<Cell<json::Settings>>,
     resp: Cell<Resp>,
     logs: RefCell<Logs>,
     random: RefCell<Random>,
@@ -43,8 +43,8 @@ impl<'y> RunState<'y> {
     pub(crate) fn new(lua: &Lua, meter: &'y Meter<'y>) -> mlua::Result<Self> {
         Ok(Self {
             meter,
-            names: FieldNames::new(lua)?,
-            json: Rc::default(),
+            field_names: FieldNames::new(lua)?,
+            json_settings: Rc::default(),
             resp: Cell::new(Resp::Two),
             logs: RefCell::default(),
             random: RefCell::new(Random::new(0)),
@@ -57,9 +57,9 @@ impl<'y> RunState<'y> {
         self.meter.begin(call.now_ms);
         self.resp.set(Resp::Two);
         self.random.replace(Random::new(call.seed));
-        self.json.set(json::Settings::default());
+        self.json_settings.set(json::Settings::default());
         self.chunk_name.set(match call.code {
-            ScriptCode::Script(_) | ScriptCode::Check(_) => SCRIPT_CHUNK_NAME,
+            ScriptCode::Script(_) | ScriptCode::CompileOnly(_) => SCRIPT_CHUNK_NAME,
             ScriptCode::Library(_) | ScriptCode::Function { .. } => FUNCTION_CHUNK_NAME,
         });
     }

@@ -2,7 +2,7 @@
 //!
 //! Parsing needs no interpreter. The caller must enforce the flags.
 
-use crate::native::lossy;
+use crate::native::lossy_string;
 
 /// Maximum length of the shebang line, in bytes. It is parsed outside of a script's time and memory limits.
 const LINE_BYTES_MAX: usize = 64 << 10;
@@ -153,12 +153,12 @@ fn split(line: &[u8]) -> Option<Vec<String>> {
                 token.get_or_insert_default();
             }
             (None, byte) if byte.is_ascii_whitespace() => {
-                tokens.extend(token.take().map(|token| lossy(&token)));
+                tokens.extend(token.take().map(|token| lossy_string(&token)));
             }
             _ => token.get_or_insert_default().push(*byte),
         }
     }
-    tokens.extend(token.take().map(|token| lossy(&token)));
+    tokens.extend(token.take().map(|token| lossy_string(&token)));
     quote.is_none().then_some(tokens)
 }
 

@@ -43,7 +43,7 @@ impl<'a> Format<'a> {
     }
 
     /// The next item, which would begin at `offset` in the packed data.
-    fn next(&mut self, position: usize) -> Result<Option<Item>, NativeError> {
+    fn next(&mut self, offset: usize) -> Result<Option<Item>, NativeError> {
         self.work.charge_checked(10)?;
         let Some((letter, rest)) = self.rest.split_first() else { return Ok(None) };
         self.rest = rest;
@@ -68,13 +68,13 @@ impl<'a> Format<'a> {
             0
         } else {
             let unit = bytes.min(self.align);
-            unit.wrapping_sub(position & (unit - 1)) & (unit - 1)
+            unit.wrapping_sub(offset & (unit - 1)) & (unit - 1)
         };
         Ok(Some(Item { letter: *letter, bytes, padding }))
     }
 
     /// Applies an option that has no value: byte order, alignment or a space.
-    fn control(&mut self, letter: u8, args: &Arguments<'_>) -> Result<(), NativeError> {
+    fn apply_option(&mut self, letter: u8, args: &Arguments<'_>) -> Result<(), NativeError> {
         match letter {
             b' ' => {}
             b'>' => self.is_big_endian = true,
@@ -110,39 +110,39 @@ fn pack(args: &Arguments<'_>) -> Result<Value, NativeError> {
     let text = text.as_bytes();
     let mut format = Format::new(&text);
     let mut buffer = Buffer::default();
-    let mut position = 2;
+    let mut arg_position = 2;
     while let Some(Item { letter, bytes, padding }) = format.next(buffer.len())? {
         let packed = buffer.reserve(padding + INTEGER_BYTES_MAX)?;
         packed.resize(packed.len() + padding, 0);
         match letter {
             b'b' | b'B' | b'h' | b'H' | b'l' | b'L' | b'T' | b'i' | b'I' => {
-                put_integer(packed, args.number(position)?, bytes, format.is_big_endian);
-                position += 1;
+                put_integer(packed, args.number(arg_position)?, bytes, format.is_big_endian);
+                arg_position += 1;
             }
             b'x' => packed.push(0),
             b'f' => {
-                let number = number::to_single(args.number(position)?);
+                let number = number::to_single(args.number(arg_position)?);
                 packed.extend(if format.is_big_endian { number.to_be_bytes() } else { number.to_le_bytes() });
-                position += 1;
+                arg_position += 1;
             }
             b'd' => {
-                let number = args.number(position)?;
+                let number = args.number(arg_position)?;
                 packed.extend(if format.is_big_endian { number.to_be_bytes() } else { number.to_le_bytes() });
-                position += 1;
+                arg_position += 1;
             }
             b'c' | b's' => {
-                let text = args.text(position)?;
-                position += 1;
+                let text = args.text(arg_position)?;
+                arg_position += 1;
                 let text = text.as_bytes();
                 let bytes = if bytes == 0 { text.len() } else { bytes };
                 buffer.extend(
-                    text.get(..bytes).ok_or_else(|| args.bad_argument(position, "string too short"))?,
+                    text.get(..bytes).ok_or_else(|| args.bad_argument(arg_position, "string too short"))?,
                 )?;
                 if letter == b's' {
                     buffer.push(0)?;
                 }
             }
-            _ => format.control(letter, args)?,
+            _ => format.apply_option(letter, args)?,
         }
     }
     Ok(Value::String(args.lua.create_string(&*buffer)?))
@@ -166,12 +166,12 @@ fn unpack(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
         return Err(args.bad_argument(3, "offset must be 1 or greater"));
     }
     let too_short = || args.bad_argument(2, "data string too short");
-    let mut position = usize::try_from(from).map_err(|_| too_short())? - 1;
+    let mut offset = usize::try_from(from).map_err(|_| too_short())? - 1;
     let mut format = Format::new(&text);
     let mut results = Vec::new();
-    while let Some(Item { letter, mut bytes, padding }) = format.next(position)? {
-        position = position.saturating_add(padding);
-        let rest = data.get(position..).ok_or_else(too_short)?;
+    while let Some(Item { letter, mut bytes, padding }) = format.next(offset)? {
+        offset = offset.saturating_add(padding);
+        let rest = data.get(offset..).ok_or_else(too_short)?;
         let item = rest.get(..bytes).ok_or_else(too_short)?;
         if results.len() >= RESULTS_MAX {
             return Err(NativeError::new("stack overflow (too many results)"));
@@ -214,11 +214,11 @@ fn unpack(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
                 results.push(Value::String(args.lua.create_string(rest.get(..length).unwrap_or_default())?));
                 bytes = length + 1;
             }
-            _ => format.control(letter, args)?,
+            _ => format.apply_option(letter, args)?,
         }
-        position += bytes;
+        offset += bytes;
     }
-    results.push(Value::Integer(i64::try_from(position + 1).unwrap_or(i64::MAX)));
+    results.push(Value::Integer(i64::try_from(offset + 1).unwrap_or(i64::MAX)));
     Ok(MultiValue::from_vec(results))
 }
 
@@ -236,15 +236,15 @@ fn size(args: &Arguments<'_>) -> Result<Value, NativeError> {
     let text = args.text(1)?;
     let text = text.as_bytes();
     let mut format = Format::new(&text);
-    let mut position = 0_usize;
-    while let Some(Item { letter, bytes, padding }) = format.next(position)? {
+    let mut offset = 0_usize;
+    while let Some(Item { letter, bytes, padding }) = format.next(offset)? {
         match letter {
             b's' => return Err(args.bad_argument(1, "option 's' has no fixed size")),
             b'c' if bytes == 0 => return Err(args.bad_argument(1, "option 'c0' has no fixed size")),
-            letter if !letter.is_ascii_alphanumeric() => format.control(letter, args)?,
+            letter if !letter.is_ascii_alphanumeric() => format.apply_option(letter, args)?,
             _ => {}
         }
-        position = position.saturating_add(padding).saturating_add(bytes);
+        offset = offset.saturating_add(padding).saturating_add(bytes);
     }
-    Ok(Value::Integer(i64::try_from(position).unwrap_or(i64::MAX)))
+    Ok(Value::Integer(i64::try_from(offset).unwrap_or(i64::MAX)))
 }

@@ -45,7 +45,7 @@ pub(crate) fn eval(text: &str) -> Result<Reply, String> {
 }
 
 /// The string that a script returns.
-pub(crate) fn text(script: &str) -> String {
+pub(crate) fn eval_string(script: &str) -> String {
     match eval(script) {
         Ok(Reply::Bulk(text)) => String::from_utf8_lossy(&text).into_owned(),
         other => panic!("{script}: {other:?}"),
@@ -53,7 +53,7 @@ pub(crate) fn text(script: &str) -> String {
 }
 
 /// The error of a script, without its source location.
-pub(crate) fn error(script: &str) -> String {
+pub(crate) fn eval_error(script: &str) -> String {
     let text = eval(script).unwrap_err();
     text.split(" script: ").next().unwrap().to_string()
 }

@@ -4,7 +4,7 @@ use gyre_protocol::{Reply, Resp, double};
 use mlua::{Lua, LuaString, Table, Value};
 
 use crate::meter::Work;
-use crate::native::lossy;
+use crate::native::lossy_string;
 use crate::number;
 
 /// The field names that identify reply types in Lua tables, interned once per interpreter.
@@ -44,14 +44,14 @@ impl FieldNames {
     /// Converts `reply` to the result of `redis.call`, in the RESP version that the script has selected.
     ///
     /// The recursion is safe, because command replies nest only a few levels deep.
-    pub(crate) fn value(&self, lua: &Lua, reply: &Reply, resp: Resp) -> mlua::Result<Value> {
+    pub(crate) fn to_lua(&self, lua: &Lua, reply: &Reply, resp: Resp) -> mlua::Result<Value> {
         Work::new().charge_checked(20).map_err(mlua::Error::external)?;
         let text = |bytes: &[u8]| Ok(Value::String(lua.create_string(bytes)?));
         let is_resp2 = resp == Resp::Two;
         match reply {
             Reply::Ok => single_field_table(lua, &self.ok, lua.create_string("OK")?),
             Reply::Simple(line) => single_field_table(lua, &self.ok, lua.create_string(line.as_bytes())?),
-            Reply::Error(line) => error_table(lua, &lossy(&error_text(line.as_bytes())), true),
+            Reply::Error(line) => error_table(lua, &lossy_string(&error_text(line.as_bytes())), true),
             Reply::Integer(value) => Ok(Value::Number(number::from_integer(*value))),
             // `Raw` holds a reply that another node has encoded. Commands that a script calls never return
             // it.
@@ -65,21 +65,21 @@ impl FieldNames {
             Reply::Set(items) => {
                 let set = lua.create_table_with_capacity(0, items.len())?;
                 for item in items {
-                    set_unless_nil(&set, self.value(lua, item, resp)?, true)?;
+                    set_unless_nil(&set, self.to_lua(lua, item, resp)?, true)?;
                 }
                 single_field_table(lua, &self.set, set)
             }
-            Reply::Map(pairs) if is_resp2 => self.flat(lua, pairs, resp),
-            Reply::ByKey(pairs) if is_resp2 => self.nested(lua, pairs, resp),
+            Reply::Map(pairs) if is_resp2 => self.flat_pairs(lua, pairs, resp),
+            Reply::ByKey(pairs) if is_resp2 => self.nested_pairs(lua, pairs, resp),
             Reply::Map(pairs) | Reply::ByKey(pairs) => {
                 let map = lua.create_table_with_capacity(0, pairs.len())?;
                 for (key, value) in pairs {
-                    set_unless_nil(&map, self.value(lua, key, resp)?, self.value(lua, value, resp)?)?;
+                    set_unless_nil(&map, self.to_lua(lua, key, resp)?, self.to_lua(lua, value, resp)?)?;
                 }
                 single_field_table(lua, &self.map, map)
             }
-            Reply::Pairs(pairs) if is_resp2 => self.flat(lua, pairs, resp),
-            Reply::Pairs(pairs) => self.nested(lua, pairs, resp),
+            Reply::Pairs(pairs) if is_resp2 => self.flat_pairs(lua, pairs, resp),
+            Reply::Pairs(pairs) => self.nested_pairs(lua, pairs, resp),
             Reply::Double(value) if is_resp2 => text(double::format(*value).as_bytes()),
             Reply::Double(value) => single_field_table(lua, &self.double, *value),
             Reply::Decimal(digits) if is_resp2 => text(digits),
@@ -104,26 +104,26 @@ impl FieldNames {
     fn sequence(&self, lua: &Lua, items: &[Reply], resp: Resp) -> mlua::Result<Value> {
         let table = lua.create_table_with_capacity(items.len(), 0)?;
         for (index, item) in items.iter().enumerate() {
-            table.raw_set(index + 1, self.value(lua, item, resp)?)?;
+            table.raw_set(index + 1, self.to_lua(lua, item, resp)?)?;
         }
         Ok(Value::Table(table))
     }
 
-    fn nested(&self, lua: &Lua, pairs: &[(Reply, Reply)], resp: Resp) -> mlua::Result<Value> {
+    fn nested_pairs(&self, lua: &Lua, pairs: &[(Reply, Reply)], resp: Resp) -> mlua::Result<Value> {
         let table = lua.create_table_with_capacity(pairs.len(), 0)?;
         for (index, (first, second)) in pairs.iter().enumerate() {
             let pair = lua.create_table_with_capacity(2, 0)?;
-            pair.raw_set(1, self.value(lua, first, resp)?)?;
-            pair.raw_set(2, self.value(lua, second, resp)?)?;
+            pair.raw_set(1, self.to_lua(lua, first, resp)?)?;
+            pair.raw_set(2, self.to_lua(lua, second, resp)?)?;
             table.raw_set(index + 1, pair)?;
         }
         Ok(Value::Table(table))
     }
 
-    fn flat(&self, lua: &Lua, pairs: &[(Reply, Reply)], resp: Resp) -> mlua::Result<Value> {
+    fn flat_pairs(&self, lua: &Lua, pairs: &[(Reply, Reply)], resp: Resp) -> mlua::Result<Value> {
         let table = lua.create_table_with_capacity(pairs.len() * 2, 0)?;
         for (index, item) in pairs.iter().flat_map(|(key, value)| [key, value]).enumerate() {
-            table.raw_set(index + 1, self.value(lua, item, resp)?)?;
+            table.raw_set(index + 1, self.to_lua(lua, item, resp)?)?;
         }
         Ok(Value::Table(table))
     }

@@ -28,7 +28,7 @@ pub fn is_rejected_by_max_data(node: &Node, command: &Command) -> bool {
 
 /// The reason why a node that has not loaded the ACL users yet serves no clients. It reveals nothing that the
 /// unauthenticated `/healthz` does not.
-pub fn users_unknown_reason(node: &Node) -> String {
+pub fn users_not_loaded_reason(node: &Node) -> String {
     if node.is_bootstrapped() {
         "this node has not loaded the ACL users yet: too few other nodes are reachable".into()
     } else {
@@ -107,13 +107,13 @@ impl Session {
         let (users, settings) = (&self.connections.shared.users, &self.settings);
         if settings.auth_state == AuthState::Unauthenticated {
             if !users.are_known() && command.name != "quit" {
-                return Some(Reply::error(format!("UNAVAILABLE {}", users_unknown_reason(tick.node))));
+                return Some(Reply::error(format!("UNAVAILABLE {}", users_not_loaded_reason(tick.node))));
             }
             return (!command.flags.contains("no_auth"))
                 .then(|| Reply::error("NOAUTH Authentication required."));
         }
         let origin = if settings.multi.is_some() { CommandOrigin::Multi } else { CommandOrigin::TopLevel };
-        let client = || line::of(&self.entry, settings, command.name, tick.now.mono);
+        let client = || line::render(&self.entry, settings, command.name, tick.now.mono);
         let denial =
             authorize(tick.node, &users.log, &settings.user, (command, args), origin, client).err()?;
         Some(denial.into_error().into())
@@ -140,7 +140,7 @@ impl Session {
         let Some(handle) = self.entry.handle().filter(|_| self.settings.is_subscriber()) else { return true };
         [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard].into_iter().all(
             |kind| {
-                let names = self.connections.shared.channels.lock().names_of(handle, kind);
+                let names = self.connections.shared.channels.lock().subscriptions_of(handle, kind);
                 names
                     .iter()
                     .all(|name| self.settings.user.may_subscribe(name, kind == SubscriptionKind::Pattern))

@@ -14,7 +14,7 @@ use crate::client::session::{Dispatch, Session};
 use crate::worker::Tick;
 
 /// A batch of this size accepts no further commands.
-const BYTES_MAX: usize = 16 << 10;
+const BATCH_BYTES_MAX: usize = 16 << 10;
 
 /// Commands that have entered the session's pipeline, but have not been passed to the coordinator yet.
 pub struct CommandBatch {
@@ -24,7 +24,7 @@ pub struct CommandBatch {
     position: u64,
     levels: Levels,
     /// The sequence number of the first command.
-    first: u32,
+    first_sequence: u32,
     count: u16,
     commands: Vec<u8>,
 }
@@ -33,10 +33,10 @@ pub struct CommandBatch {
 /// batch.
 pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let (db, levels) = (session.settings.db, session.settings.levels);
-    let (key, next) = (args.arg(1), session.pipeline.next_sequence());
+    let (key, next_sequence) = (args.arg(1), session.pipeline.next_sequence());
     let continues_batch = |batch: &CommandBatch| {
-        let is_next =
-            batch.first.wrapping_add(batch.count.into()) == next && batch.commands.len() < BYTES_MAX;
+        let is_next = batch.first_sequence.wrapping_add(batch.count.into()) == next_sequence
+            && batch.commands.len() < BATCH_BYTES_MAX;
         is_next && (batch.db, &batch.key[..], batch.levels) == (db, key, levels)
     };
     if !session.batch.as_ref().is_some_and(continues_batch) {
@@ -45,37 +45,38 @@ pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
         if !session.pipeline.may_start(key_ref.hash64(), Access::Rmw) {
             return Some(Dispatch::Blocked);
         }
-        let (key, position, first) = (key.to_vec(), key_ref.position, next);
+        let (key, position, first_sequence) = (key.to_vec(), key_ref.position, next_sequence);
         session.batch =
-            Some(CommandBatch { db, key, position, levels, first, count: 0, commands: Vec::new() });
+            Some(CommandBatch { db, key, position, levels, first_sequence, count: 0, commands: Vec::new() });
     }
     let batch = session.batch.as_mut()?;
-    let render = ReplyShape::BatchReply(batch.count);
+    let shape = ReplyShape::BatchReply(batch.count);
     batch.count += 1;
     put_command(&mut batch.commands, args.arg(0), args.from(2).iter());
     let hash = KeyRef::at(db, key, batch.position).hash64();
-    session.begin(command, hash, Access::Rmw, render, tick);
+    session.begin(command, hash, Access::Rmw, shape, tick);
     Some(Dispatch::Started)
 }
 
 impl Session {
     /// Passes the current batch, if any, to the coordinator.
     pub(super) fn send_batch(&mut self, tick: &mut Tick<'_>) {
-        let Some(CommandBatch { db, key, position, levels, first, count, commands }) = self.batch.take()
+        let Some(CommandBatch { db, key, position, levels, first_sequence, count, commands }) =
+            self.batch.take()
         else {
             return;
         };
         if count > 1 {
-            self.batches.push((first, count));
+            self.batches_in_flight.push((first_sequence, count));
         }
         let (key, rmw) = (KeyRef::at(db, &key, position), Rmw::Collection { commands: &commands });
-        tick.core.read_modify_write(tick.shell, tick.now, self.tag(first), key, &rmw, levels);
+        tick.core.read_modify_write(tick.shell, tick.now, self.tag(first_sequence), key, &rmw, levels);
     }
 
     /// Removes the in-flight batch that starts at `first_sequence`, and returns its number of commands: 1 if
     /// the operation was a single command.
-    pub(super) fn take_batch(&mut self, first: u32) -> u16 {
-        let index = self.batches.iter().position(|&(start, _)| start == first);
-        index.map_or(1, |index| self.batches.swap_remove(index).1)
+    pub(super) fn take_batch_size(&mut self, first_sequence: u32) -> u16 {
+        let index = self.batches_in_flight.iter().position(|&(start, _)| start == first_sequence);
+        index.map_or(1, |index| self.batches_in_flight.swap_remove(index).1)
     }
 }

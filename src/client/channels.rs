@@ -21,7 +21,7 @@ use gyre_cluster::pubsub::{
     PubSubMessage, PubSubResponse, PubSubRoute, Recipients, SubscriberGroup, SubscriptionKind, Topic,
 };
 use gyre_cluster::time::MonoMicros;
-use gyre_cluster::tracking::TrackingClientId;
+use gyre_cluster::tracking::ClientId;
 use gyre_cluster::wire::Malformed;
 use gyre_protocol::{Reply, Resp, Writer};
 use parking_lot::Mutex;
@@ -65,7 +65,7 @@ struct Queue {
 /// A RESP3-encoded message and its subscribers on one worker.
 struct Delivery {
     message: Bytes,
-    subscribers: Vec<TrackingClientId>,
+    subscribers: Vec<ClientId>,
 }
 
 impl Delivery {
@@ -170,7 +170,7 @@ pub async fn receiver_count(
 ) -> u64 {
     match replica_to_query(worker, shared, channel) {
         None => shared.channels.lock().recipients(kind, channel).clients as u64,
-        Some(_) => count(worker, shared, kind, channel).await,
+        Some(_) => subscriber_count(worker, shared, kind, channel).await,
     }
 }
 
@@ -194,7 +194,7 @@ pub fn publish_now(
 ) -> Option<u64> {
     let has_capacity =
         !shared.delivery_queues.is_congested() && tick.shell.outboxes.have_capacity(tick.now.mono, true);
-    if is_long(channel, message) || !has_capacity {
+    if is_chunked(channel, message) || !has_capacity {
         return None;
     }
     let channels = shared.channels.lock();
@@ -221,7 +221,7 @@ async fn fan_out(
     let Recipients { clients, nodes, local } = shared.channels.lock().recipients(kind, channel);
     deliver(worker, shared, local, (kind, channel), message);
     let request = PubSubMessage::Deliver { kind, channel, payload: message };
-    if is_long(channel, message) {
+    if is_chunked(channel, message) {
         let target_count = nodes.len();
         let acked_count = query_nodes(worker, nodes, &request).await.len();
         (acked_count..target_count).for_each(|_| shared.delivery_queues.count_dropped());
@@ -233,7 +233,7 @@ async fn fan_out(
 
 /// Whether the message is sent to peers in chunks. Shorter messages can overtake it on a link, so the
 /// publisher's next message must wait until it has arrived.
-fn is_long(channel: &[u8], message: &[u8]) -> bool {
+fn is_chunked(channel: &[u8], message: &[u8]) -> bool {
     FrameWriter::needs_chunks(channel.len() + message.len() + MESSAGE_OVERHEAD_BYTES)
 }
 
@@ -266,9 +266,14 @@ pub async fn query_nodes(
 }
 
 /// The number of subscribers of channel `name` in the whole cluster.
-pub async fn count(worker: &Rc<Worker>, shared: &SharedState, kind: SubscriptionKind, name: &[u8]) -> u64 {
+pub async fn subscriber_count(
+    worker: &Rc<Worker>,
+    shared: &SharedState,
+    kind: SubscriptionKind,
+    name: &[u8],
+) -> u64 {
     match replica_to_query(worker, shared, name) {
-        None => shared.channels.lock().count(kind, name) as u64,
+        None => shared.channels.lock().subscriber_count(kind, name) as u64,
         Some(replica) => {
             match query_nodes(worker, vec![replica], &PubSubMessage::Count { kind, name }).await[..] {
                 [PubSubResponse::Number(clients)] => clients,
@@ -279,14 +284,14 @@ pub async fn count(worker: &Rc<Worker>, shared: &SharedState, kind: Subscription
 }
 
 /// The channels that match `pattern` and have a subscriber on any node.
-pub async fn names(
+pub async fn active_channels(
     worker: &Rc<Worker>,
     shared: &SharedState,
     kind: SubscriptionKind,
     pattern: &[u8],
 ) -> Vec<Vec<u8>> {
     let peers = worker.step(|tick| tick.core.live_peers().to_vec());
-    let mut names: BTreeSet<_> = shared.channels.lock().names(kind, pattern).into_iter().collect();
+    let mut names: BTreeSet<_> = shared.channels.lock().matching_names(kind, pattern).into_iter().collect();
     for response in query_nodes(worker, peers, &PubSubMessage::Names { kind, pattern }).await {
         if let PubSubResponse::Names(more) = response {
             names.extend(more);
@@ -299,11 +304,11 @@ pub async fn names(
 fn deliver(
     worker: &Worker,
     shared: &Arc<SharedState>,
-    listeners: Vec<SubscriberGroup>,
+    subscriber_groups: Vec<SubscriberGroup>,
     (kind, channel): (SubscriptionKind, &[u8]),
     message: &[u8],
 ) {
-    for SubscriberGroup { pattern, subscribers } in listeners {
+    for SubscriberGroup { pattern, subscribers } in subscriber_groups {
         // Each pattern needs its own encoded copy. Skip the encoding if the copy would be dropped anyway.
         if !shared.delivery_queues.has_capacity(channel.len() + message.len()) {
             shared.delivery_queues.count_dropped();
@@ -338,7 +343,7 @@ fn encode(kind: SubscriptionKind, pattern: Option<&[u8]>, channel: &[u8], messag
 }
 
 /// The confirmation of a subscribe or unsubscribe `event` for one channel or pattern.
-pub fn confirmation(event: &str, name: Option<&[u8]>, subscriptions: usize) -> Reply {
+pub fn subscription_reply(event: &str, name: Option<&[u8]>, subscriptions: usize) -> Reply {
     Reply::Push(vec![Reply::bulk(event), name.map_or(Reply::Null, Reply::bulk), Reply::count(subscriptions)])
 }
 
@@ -365,9 +370,9 @@ pub fn announce_subscription_change(
 }
 
 /// Removes all subscriptions of the connection `handle`.
-pub fn unsubscribe_all(tick: &mut Tick<'_>, shared: &SharedState, handle: TrackingClientId) {
+pub fn unsubscribe_all(tick: &mut Tick<'_>, shared: &SharedState, handle: ClientId) {
     for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
-        let names = shared.channels.lock().names_of(handle, kind);
+        let names = shared.channels.lock().subscriptions_of(handle, kind);
         for name in names {
             let changed = shared.channels.lock().set_subscription(handle, kind, &name, false);
             if changed == Ok(true) {
@@ -405,8 +410,8 @@ impl Connections {
             return;
         }
         let workers = (u16::try_from(index).unwrap_or(u16::MAX), tick.node.client_workers());
-        let is_own = |handle| unpack_handle(handle).0 == index;
-        self.shared.channels.lock().resync(peer, workers, is_own, |request| {
+        let is_on_this_worker = |handle| unpack_handle(handle).0 == index;
+        self.shared.channels.lock().resync(peer, workers, is_on_this_worker, |request| {
             let message = Message::PubSub { request: RequestId::NONE, bytes: &request.encode() };
             tick.shell.send(peer, &message)
         });
@@ -461,15 +466,15 @@ impl Connections {
             }
             PubSubMessage::Barrier => PubSubResponse::Done,
             PubSubMessage::Deliver { kind, channel, payload: message } => {
-                let listeners = shared.channels.lock().local_subscribers(kind, channel);
-                deliver(tick.worker, shared, listeners, (kind, channel), message);
+                let subscriber_groups = shared.channels.lock().local_subscribers(kind, channel);
+                deliver(tick.worker, shared, subscriber_groups, (kind, channel), message);
                 PubSubResponse::Done
             }
             PubSubMessage::Count { kind, name } => {
-                PubSubResponse::Number(shared.channels.lock().count(kind, name) as u64)
+                PubSubResponse::Number(shared.channels.lock().subscriber_count(kind, name) as u64)
             }
             PubSubMessage::Names { kind, pattern } => {
-                PubSubResponse::Names(shared.channels.lock().names(kind, pattern))
+                PubSubResponse::Names(shared.channels.lock().matching_names(kind, pattern))
             }
             PubSubMessage::Publish { kind, channel, payload: message } => {
                 let (worker, shared) = (Rc::clone(tick.worker), Arc::clone(shared));
@@ -497,7 +502,7 @@ mod tests {
     use super::*;
 
     fn delivery(length: usize) -> Delivery {
-        Delivery { message: vec![b'x'; length].into(), subscribers: vec![TrackingClientId(1)] }
+        Delivery { message: vec![b'x'; length].into(), subscribers: vec![ClientId(1)] }
     }
 
     fn lengths(deliveries: &[Delivery]) -> Vec<usize> {

@@ -25,7 +25,7 @@ use crate::worker::Worker;
 /// How long a connection waits for the node's memory budget before its request is rejected.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The interval at which a waiting connection checks the budget again.
-const MEMORY_POLL: Duration = Duration::from_millis(10);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A client connection of this worker.
 pub struct Connection {
@@ -37,20 +37,20 @@ pub struct Connection {
     /// Whether it is on the worker's list of connections that wait for capacity in the queues to peers.
     pub is_waiting_for_peers: Cell<bool>,
     sender: SocketSender,
-    resume: Notify,
+    reader_wakeup: Notify,
     output_tracker: RefCell<OutputLimitTracker>,
 }
 
 impl Connection {
     /// Creates the connection at `index` in the worker's connection table.
-    pub fn new(index: u32, session: Session, write: StreamWriter) -> Connection {
+    pub fn new(index: u32, session: Session, writer: StreamWriter) -> Connection {
         Connection {
             index,
             session: RefCell::new(session),
             dirty: Cell::new(false),
             is_waiting_for_peers: Cell::new(false),
-            sender: SocketSender::new(write),
-            resume: Notify::new(),
+            sender: SocketSender::new(writer),
+            reader_wakeup: Notify::new(),
             output_tracker: RefCell::default(),
         }
     }
@@ -63,7 +63,7 @@ impl Connection {
     /// Closes the socket. The read task ends, and unsent replies are lost.
     pub fn close(&self) {
         self.sender.close();
-        self.resume.notify_one();
+        self.reader_wakeup.notify_one();
     }
 
     /// Whether the client has closed its side of the connection, or this node has.
@@ -80,7 +80,7 @@ impl Connection {
 
     /// Wakes the read task, so that it checks again whether it may read.
     pub fn wake_reader(&self) {
-        self.resume.notify_one();
+        self.reader_wakeup.notify_one();
     }
 
     /// Sends the ready replies without blocking. Called once per event-loop iteration.
@@ -99,24 +99,24 @@ impl Connection {
     /// it has finished, has failed, or exceeds its output buffer limit.
     fn send(&self, worker: &Worker) -> bool {
         let mut session = self.session.borrow_mut();
-        let has_more = session.pipeline.feed();
-        let before = session.pipeline.out.len();
+        let has_more = session.pipeline.refill_output();
+        let buffered_bytes = session.pipeline.out.len();
         let sent = self.sender.send(&mut session.pipeline.out);
-        session.pipeline.release();
+        session.pipeline.release_memory();
         if session.has_regained_capacity() {
             session.connections.resume_later(self.index);
             worker.schedule_tick_end();
         }
         match sent {
             Ok(SendProgress::All) => {
-                session.connections.metrics.add_bytes_out(before);
+                session.connections.metrics.add_bytes_out(buffered_bytes);
                 if !has_more && session.is_finished() {
                     self.close();
                 }
                 !has_more
             }
-            Ok(SendProgress::Remaining(left)) => {
-                session.connections.metrics.add_bytes_out(before.saturating_sub(left));
+            Ok(SendProgress::Remaining(remaining_bytes)) => {
+                session.connections.metrics.add_bytes_out(buffered_bytes.saturating_sub(remaining_bytes));
                 self.enforce_output_limit(&session, worker.now().mono, &worker.config());
                 self.is_closed()
             }
@@ -129,13 +129,13 @@ impl Connection {
 
     /// Whether the last send left output behind, so that the connection is waiting for its socket to become
     /// writable.
-    pub fn is_full(&self) -> bool {
+    pub fn is_socket_full(&self) -> bool {
         self.sender.is_blocked.get() && !self.is_closed()
     }
 
     /// Closes the connection if its unsent output exceeds `client-output-buffer-limit`.
     pub fn enforce_output_limit(&self, session: &Session, now: MonoMicros, config: &Config) {
-        let bytes = session.pipeline.unsent().saturating_sub(self.sender.sent());
+        let bytes = session.pipeline.unsent_bytes().saturating_sub(self.sender.sent());
         let limit = session.output_limit(config);
         if self.output_tracker.borrow_mut().exceeds_limit(bytes, limit, now) {
             let (client, is_subscriber) = (session.settings.id, session.settings.is_subscriber());
@@ -153,12 +153,12 @@ impl Connection {
     /// Publishes the current buffer sizes for CLIENT LIST.
     pub fn record_buffer_sizes(&self) {
         let Session { buffer, pipeline, entry, settings, .. } = &*self.session.borrow();
-        let queued_bytes = pipeline.unsent() - pipeline.out.len();
+        let queued_bytes = pipeline.unsent_bytes() - pipeline.out.len();
         *entry.buffers.lock() = BufferSizes {
             input_bytes: buffer.len(),
             input_free_bytes: buffer.capacity() - buffer.len(),
             output_bytes: pipeline.out.capacity(),
-            unsent_bytes: pipeline.unsent().saturating_sub(self.sender.sent()),
+            unsent_bytes: pipeline.unsent_bytes().saturating_sub(self.sender.sent()),
             total_bytes: buffer.capacity() + pipeline.out.capacity() + queued_bytes,
         };
         entry.settings.lock().multi = settings.multi;
@@ -191,11 +191,11 @@ async fn send_remaining(worker: Rc<Worker>, connection: Rc<Connection>) {
 
 /// Reads requests until the connection closes. If the client shuts down its sending side, the connection
 /// closes after its last reply has been sent.
-pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut read: StreamReader) {
+pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut reader: StreamReader) {
     let connections = Rc::clone(&connection.session.borrow().connections);
     while !connection.is_closed() {
         if !connection.accepts_input(&worker.config()) {
-            connection.resume.notified().await;
+            connection.reader_wakeup.notified().await;
             continue;
         }
         if !wait_for_memory(&worker, &connection).await {
@@ -204,18 +204,18 @@ pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut read: Str
                 connection.close();
             }
             connection.session.borrow_mut().reject_input();
-            connections.pump(&worker, &connection);
+            connections.process_requests(&worker, &connection);
             continue;
         }
-        match read_some(&connection, &mut read).await {
+        match read_some(&connection, &mut reader).await {
             _ if connection.is_closed() => {}
             Ok(0) => {
                 connection.session.borrow_mut().end_input();
-                connections.pump(&worker, &connection);
+                connections.process_requests(&worker, &connection);
             }
             Ok(bytes) => {
                 connections.metrics.add_bytes_in(bytes);
-                connections.pump(&worker, &connection);
+                connections.process_requests(&worker, &connection);
             }
             Err(_) => connection.close(),
         }
@@ -226,21 +226,21 @@ pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut read: Str
 /// Reserves buffer space for the next read, applying backpressure while the memory budget is exhausted.
 /// Returns `false` if the connection closes or [`MEMORY_WAIT_MAX`] passes first.
 async fn wait_for_memory(worker: &Worker, connection: &Connection) -> bool {
-    let mut since = None;
+    let mut waiting_since = None;
     while connection.session.borrow_mut().reserve_input().is_err() {
         let now = worker.now().mono;
-        if connection.is_closed() || now.since(*since.get_or_insert(now)) > MEMORY_WAIT_MAX {
+        if connection.is_closed() || now.since(*waiting_since.get_or_insert(now)) > MEMORY_WAIT_MAX {
             return false;
         }
-        tokio::time::sleep(MEMORY_POLL).await;
+        tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
     }
     true
 }
 
-async fn read_some(connection: &Connection, read: &mut StreamReader) -> io::Result<usize> {
+async fn read_some(connection: &Connection, reader: &mut StreamReader) -> io::Result<usize> {
     poll_fn(|cx| {
         let mut session = connection.session.borrow_mut();
-        poll_read_buf(Pin::new(&mut *read), cx, &mut session.buffer)
+        poll_read_buf(Pin::new(&mut *reader), cx, &mut session.buffer)
     })
     .await
 }

@@ -29,8 +29,8 @@ impl<T> ConnectionTable<T> {
         if index >= self.first_sequences.len() {
             self.first_sequences.resize(index + 1, 0);
         }
-        let first = self.first_sequences.get(index).copied().unwrap_or_default();
-        Rc::clone(entry.insert(Rc::new(build(u32::try_from(index).unwrap_or(u32::MAX), first))))
+        let first_sequence = self.first_sequences.get(index).copied().unwrap_or_default();
+        Rc::clone(entry.insert(Rc::new(build(u32::try_from(index).unwrap_or(u32::MAX), first_sequence))))
     }
 
     pub fn get(&self, index: u32) -> Option<Rc<T>> {
@@ -38,12 +38,12 @@ impl<T> ConnectionTable<T> {
     }
 
     /// Frees `index` if `value` is its current entry. The next entry at that index starts at `next_sequence`.
-    pub fn remove(&mut self, index: u32, value: &T, next: u32) {
+    pub fn remove(&mut self, index: u32, value: &T, next_sequence: u32) {
         let index = index as usize;
         if self.entries.get(index).is_some_and(|current| std::ptr::eq(&**current, value)) {
             self.entries.remove(index);
-            if let Some(first) = self.first_sequences.get_mut(index) {
-                *first = next;
+            if let Some(first_sequence) = self.first_sequences.get_mut(index) {
+                *first_sequence = next_sequence;
             }
         }
     }

@@ -14,7 +14,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::MonoMicros;
-use gyre_cluster::tracking::{Invalidation, TrackingClientId, WriteNotifications};
+use gyre_cluster::tracking::{ClientId, Invalidation, WriteNotifications};
 use gyre_cluster::wire::Malformed;
 use gyre_protocol::Reply;
 use tokio::task::spawn_local;
@@ -33,7 +33,7 @@ use crate::client::session::Session;
 use crate::client::settings::SessionSettings;
 use crate::client::shared::SharedState;
 use crate::client::tracking::{self, ClientTracking};
-use crate::client::transaction::Groups;
+use crate::client::transaction::TransactionGroups;
 use crate::config::Config;
 use crate::net::DetachedStream;
 use crate::worker::clients::{ClientPermit, Clients, MetricsRenderer, RequestOrigin};
@@ -53,7 +53,7 @@ pub struct Connections {
     resumable: RefCell<Vec<u32>>,
     pub http: HttpState,
     /// Transactions that are queued for the next group commit.
-    pub groups: Groups,
+    pub transaction_groups: TransactionGroups,
     /// The Lua interpreters that run scripts.
     pub interpreters: Interpreters,
     /// The function libraries, cached from their last use.
@@ -83,7 +83,7 @@ impl Connections {
             unconfirmed_peers: RefCell::default(),
             http: HttpState::default(),
             http_warning_limiter: RefCell::default(),
-            groups: Groups::default(),
+            transaction_groups: TransactionGroups::default(),
             interpreters: Interpreters::default(),
             libraries: RefCell::default(),
         })
@@ -94,7 +94,7 @@ impl Connections {
     }
 
     /// The connection that `handle` identifies, unless it has been removed.
-    fn by_handle(&self, handle: TrackingClientId) -> Option<Rc<Connection>> {
+    fn by_handle(&self, handle: ClientId) -> Option<Rc<Connection>> {
         let (_, index, client) = tracking::unpack_handle(handle);
         self.get(index).filter(|connection| connection.session.borrow().settings.id == client)
     }
@@ -104,15 +104,15 @@ impl Connections {
     }
 
     /// Processes the requests in `connection`'s read buffer.
-    pub fn pump(&self, worker: &Rc<Worker>, connection: &Connection) {
-        worker.step(|tick| self.pump_in_tick(tick, connection));
+    pub fn process_requests(&self, worker: &Rc<Worker>, connection: &Connection) {
+        worker.step(|tick| self.process_requests_in_tick(tick, connection));
         worker.end_tick_if_full();
     }
 
     /// Like [`Connections::process_requests`], for a caller that is already inside an event-loop iteration.
-    fn pump_in_tick(&self, tick: &mut Tick<'_>, connection: &Connection) {
+    fn process_requests_in_tick(&self, tick: &mut Tick<'_>, connection: &Connection) {
         let mut session = connection.session.borrow_mut();
-        session.pump(tick);
+        session.process_requests(tick);
         if session.waits_for_peer_capacity() && !connection.is_waiting_for_peers.replace(true) {
             self.waiting_for_peers.borrow_mut().push(connection.index);
         }
@@ -161,7 +161,7 @@ impl Connections {
     /// Sends the invalidations that were just written for `connection`, or closes it if they exceed the
     /// memory budget. They can neither wait nor be dropped, and a client discards its cache when its
     /// connection closes.
-    fn send_invalidations(&self, connection: &Connection, session: &mut Session) {
+    fn flush_invalidations(&self, connection: &Connection, session: &mut Session) {
         if session.pipeline.is_over_budget() {
             tracing::warn!(
                 client = session.settings.id,
@@ -192,13 +192,13 @@ impl Connections {
             AcceptedConnection { address, local_address, descriptor, mailbox, now: worker.now().mono };
         let entry = self.shared.clients.insert(settings.clone(), accepted);
         self.publish_client_count(worker);
-        let (read, write) = stream.split();
+        let (reader, writer) = stream.split();
         let connection = self.table.borrow_mut().add(|index, first_sequence| {
             entry.set_handle(tracking::client_handle(worker.index, index, settings.id));
             let session = Session::new(index, first_sequence, settings, entry, permit, Rc::clone(self));
-            Connection::new(index, session, write)
+            Connection::new(index, session, writer)
         });
-        spawn_local(serve(Rc::clone(worker), connection, read));
+        spawn_local(serve(Rc::clone(worker), connection, reader));
         Ok(())
     }
 
@@ -206,7 +206,7 @@ impl Connections {
     /// event-loop iteration.
     pub(super) fn deliver_message(
         &self,
-        handle: TrackingClientId,
+        handle: ClientId,
         message: &Bytes,
         now: MonoMicros,
         config: &Config,
@@ -214,7 +214,7 @@ impl Connections {
         let Some(connection) = self.by_handle(handle) else { return };
         let session = &mut *connection.session.borrow_mut();
         session.deliver_message(message);
-        if connection.is_full() {
+        if connection.is_socket_full() {
             connection.enforce_output_limit(session, now, config);
         }
         self.mark_dirty(&connection);
@@ -259,13 +259,13 @@ impl Clients for Connections {
         worker: &Rc<Worker>,
         stream: DetachedStream,
         permit: ClientPermit,
-        exposition: MetricsRenderer,
+        render_metrics: MetricsRenderer,
     ) {
         // If the socket has no peer address, the client has already disconnected.
         if let Ok(stream) = stream.attach()
             && let Ok(address) = stream.socket().peer_addr()
         {
-            spawn_local(http::serve(Rc::clone(worker), self, (stream, address), permit, exposition));
+            spawn_local(http::serve(Rc::clone(worker), self, (stream, address), permit, render_metrics));
         }
     }
 
@@ -287,7 +287,7 @@ impl Clients for Connections {
                 && !session.settings.is_subscriber_or_monitor()
             {
                 // A client that has deleted its own user still receives the reply.
-                session.end();
+                session.start_closing();
             } else {
                 self.shared.clients.remove(session.settings.id);
                 connection.close();
@@ -326,7 +326,7 @@ impl Clients for Connections {
         worker: &Rc<Worker>,
         invalidations: &[Invalidation],
         changed_by: Option<u64>,
-    ) -> Vec<(TrackingClientId, Vec<Invalidation>)> {
+    ) -> Vec<(ClientId, Vec<Invalidation>)> {
         let mut redirected = Vec::new();
         for keys in invalidations.chunk_by(|one, next| one.client == next.client) {
             let Some(connection) = keys.first().and_then(|first| self.by_handle(first.client)) else {
@@ -343,7 +343,7 @@ impl Clients for Connections {
                 Some(ClientTracking { redirect: Some(target), .. }) => redirected.push((target.handle, keys)),
                 Some(_) => {
                     session.send_invalidations(&keys);
-                    self.send_invalidations(&connection, session);
+                    self.flush_invalidations(&connection, session);
                 }
             }
         }
@@ -354,18 +354,18 @@ impl Clients for Connections {
     fn invalidate_redirected(
         &self,
         worker: &Rc<Worker>,
-        handle: TrackingClientId,
+        handle: ClientId,
         invalidations: &[Invalidation],
     ) -> bool {
         let Some(connection) = self.by_handle(handle) else { return false };
         let session = &mut *connection.session.borrow_mut();
         session.send_redirected_invalidations(invalidations);
-        self.send_invalidations(&connection, session);
+        self.flush_invalidations(&connection, session);
         worker.schedule_tick_end();
         true
     }
 
-    fn redirect_broken(&self, worker: &Rc<Worker>, handle: TrackingClientId) {
+    fn redirect_broken(&self, worker: &Rc<Worker>, handle: ClientId) {
         let Some(connection) = self.by_handle(handle) else { return };
         connection.session.borrow_mut().mark_redirect_broken();
         self.mark_dirty(&connection);
@@ -394,8 +394,8 @@ impl Clients for Connections {
         self.handle_pubsub_message(tick, from, request, bytes)
     }
 
-    fn run(self: Rc<Self>, worker: &Rc<Worker>, requester: RequestOrigin, commands: &[u8]) {
-        self.run_forwarded_request(worker, requester, commands);
+    fn run(self: Rc<Self>, worker: &Rc<Worker>, origin: RequestOrigin, commands: &[u8]) {
+        self.run_forwarded_request(worker, origin, commands);
     }
 
     fn link_closed(&self, worker: &Worker, link: LinkId) {
@@ -407,7 +407,7 @@ impl Clients for Connections {
             let Some(connection) = self.get(index).filter(|connection| !connection.is_closed()) else {
                 continue;
             };
-            self.pump_in_tick(tick, &connection);
+            self.process_requests_in_tick(tick, &connection);
             if connection.accepts_input(tick.config) {
                 connection.wake_reader();
             }
@@ -452,14 +452,14 @@ impl Clients for Connections {
                 tracing::debug!(client = %connection.session.borrow().entry.address, "closing a client: {reason}");
                 connection.close();
             }
-            if connection.is_full() {
+            if connection.is_socket_full() {
                 connection.enforce_output_limit(&connection.session.borrow(), now, config);
             }
         }
     }
 
     fn stop_accepting(&self) {
-        self.all().iter().for_each(|connection| connection.session.borrow_mut().end());
+        self.all().iter().for_each(|connection| connection.session.borrow_mut().start_closing());
     }
 
     fn are_busy(&self) -> bool {

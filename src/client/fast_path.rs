@@ -37,8 +37,8 @@ pub fn get(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
     tick.core.read(tick.shell, tick.now, tag, key, ReadMode::Record, level);
     match tick.shell.last_read {
         LocalReadResult::Nothing => {}
-        LocalReadResult::Bytes(bytes) => session.pipeline.expect(bytes),
-        LocalReadResult::OnDisk => session.pipeline.expect_long(),
+        LocalReadResult::Bytes(bytes) => session.pipeline.expect_reply_bytes(bytes),
+        LocalReadResult::OnDisk => session.pipeline.expect_disk_read(),
     }
     Some(Dispatch::Started)
 }

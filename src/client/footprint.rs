@@ -124,14 +124,14 @@ impl Usage {
         }
         let reservation = self.reservation.get_or_insert_with(|| cx.shared().request_memory.reservation());
         let missing = bytes.saturating_sub(reservation.bytes());
-        reservation.grow(missing).map_err(|_| over_limit(cx, CommandError::text(OUT_OF_MEMORY)))
+        reservation.grow(missing).map_err(|_| abort_with_limit_error(cx, CommandError::text(OUT_OF_MEMORY)))
     }
 }
 
 /// Returns `error`, which reports an exceeded limit, and aborts the transaction of `cx` if there is one.
 /// Redis has no such limits, so its clients do not expect a transaction to continue after one of its writes
 /// has failed for this reason.
-pub fn over_limit(cx: &CommandContext, error: CommandError) -> CommandError {
+pub fn abort_with_limit_error(cx: &CommandContext, error: CommandError) -> CommandError {
     if let Some(transaction) = cx.transaction() {
         transaction.abort(&error);
     }

@@ -59,10 +59,10 @@ pub struct Health {
 #[derive(Default)]
 struct HealthInputs {
     /// What bootstrap is waiting for, if it has not completed.
-    bootstrap_blocker: Option<String>,
+    bootstrap_wait_reason: Option<String>,
     /// The error that the store has failed with.
-    failure: Option<String>,
-    is_clock_settled: bool,
+    store_failure: Option<String>,
+    is_clock_trusted: bool,
     /// The node has not loaded the ACL users yet.
     lacks_users: bool,
     coverage: Coverage,
@@ -77,17 +77,17 @@ struct HealthInputs {
 /// The current health of `node`.
 pub fn of(node: &Node) -> Health {
     let topology = node.topology.load();
-    let failure = node.store.poisoned().map(|error| error.to_string());
+    let store_failure = node.store.poisoned().map(|error| error.to_string());
     let is_live = |id| match id == node.id {
-        true => failure.is_none(),
+        true => store_failure.is_none(),
         false => node.peers.is_up(id) && !node.is_unresponsive(id),
     };
     let ring = node.ring();
     let members = (**topology).as_ref().map(|topology| topology.members.values());
     let members = members.into_iter().flatten().filter(|member| ring.contains(member.id));
     let mut inputs = HealthInputs {
-        bootstrap_blocker: topology.is_none().then(|| node.control.load().bootstrap_wait_reason.clone()),
-        is_clock_settled: node.clock.is_trusted(),
+        bootstrap_wait_reason: topology.is_none().then(|| node.control.load().bootstrap_wait_reason.clone()),
+        is_clock_trusted: node.clock.is_trusted(),
         lacks_users: !node.has_users.load(Ordering::Relaxed),
         coverage: ring.coverage(|id| is_live(id) && !node.is_full(id)),
         ..HealthInputs::default()
@@ -101,15 +101,15 @@ pub fn of(node: &Node) -> Health {
             inputs.incomplete.push(member.client_addr.to_string());
         }
     }
-    inputs.failure = failure;
+    inputs.store_failure = store_failure;
     evaluate(inputs)
 }
 
 fn evaluate(inputs: HealthInputs) -> Health {
     let HealthInputs {
-        bootstrap_blocker,
-        failure,
-        is_clock_settled,
+        bootstrap_wait_reason,
+        store_failure,
+        is_clock_trusted,
         lacks_users,
         coverage,
         down,
@@ -117,31 +117,34 @@ fn evaluate(inputs: HealthInputs) -> Health {
         incomplete,
     } = inputs;
     let total = coverage.assigned;
-    let missing: String = [("down", down), ("disk full", full)]
+    let affected_nodes: String = [("down", down), ("disk full", full)]
         .into_iter()
         .filter(|(_, members)| !members.is_empty())
         .map(|(label, members)| format!("; {label}: {}", members.join(", ")))
         .collect();
-    let (state, reason) = if let Some(failure) = failure {
-        (HealthState::Failed, format!("the store has failed and rejects writes: {failure}"))
-    } else if let Some(bootstrap_blocker) = bootstrap_blocker {
-        (HealthState::Bootstrapping, format!("the cluster has not formed yet: {bootstrap_blocker}"))
+    let (state, reason) = if let Some(store_failure) = store_failure {
+        (HealthState::Failed, format!("the store has failed and rejects writes: {store_failure}"))
+    } else if let Some(bootstrap_wait_reason) = bootstrap_wait_reason {
+        (HealthState::Bootstrapping, format!("the cluster has not formed yet: {bootstrap_wait_reason}"))
     } else if !coverage.is_complete() {
         let without_quorum = total - coverage.ok;
-        (HealthState::Unavailable, format!("{without_quorum} of {total} slots have no quorum{missing}"))
-    } else if !is_clock_settled {
+        (
+            HealthState::Unavailable,
+            format!("{without_quorum} of {total} slots have no quorum{affected_nodes}"),
+        )
+    } else if !is_clock_trusted {
         (HealthState::Starting, "this node is still comparing its clock with its peers".into())
     } else if lacks_users {
         (HealthState::Starting, "this node is loading the ACL users from the other nodes".into())
     } else {
-        (HealthState::Ok, format!("all slots have a quorum{missing}"))
+        (HealthState::Ok, format!("all slots have a quorum{affected_nodes}"))
     };
     let cannot_stop_reason = if state != HealthState::Ok {
         Some(reason.clone())
     } else if !coverage.tolerates_one_failure() {
         let without_redundancy = total - coverage.redundant;
         Some(format!(
-            "{without_redundancy} of {total} slots need all of their live replicas for a quorum{missing}"
+            "{without_redundancy} of {total} slots need all of their live replicas for a quorum{affected_nodes}"
         ))
     } else if !incomplete.is_empty() {
         Some(format!("these nodes may lack data until anti-entropy completes: {}", incomplete.join(", ")))
@@ -159,7 +162,7 @@ mod tests {
 
     fn inputs(ok: u32, redundant: u32) -> HealthInputs {
         let coverage = Coverage { assigned: u32::from(SLOTS), ok, redundant, ..Coverage::default() };
-        HealthInputs { is_clock_settled: true, coverage, ..HealthInputs::default() }
+        HealthInputs { is_clock_trusted: true, coverage, ..HealthInputs::default() }
     }
 
     #[test]
@@ -192,12 +195,14 @@ mod tests {
 
     #[test]
     fn local_problems_are_reported_before_slot_coverage() {
-        let health = evaluate(HealthInputs { failure: Some("no space".into()), ..inputs(0, 0) });
+        let health = evaluate(HealthInputs { store_failure: Some("no space".into()), ..inputs(0, 0) });
         assert!(health.state == HealthState::Failed && health.reason.ends_with("no space"));
-        let health =
-            evaluate(HealthInputs { bootstrap_blocker: Some("a seed".into()), ..HealthInputs::default() });
+        let health = evaluate(HealthInputs {
+            bootstrap_wait_reason: Some("a seed".into()),
+            ..HealthInputs::default()
+        });
         assert!(health.state == HealthState::Bootstrapping && health.reason.ends_with("a seed"));
-        let health = evaluate(HealthInputs { is_clock_settled: false, ..inputs(u32::from(SLOTS), 0) });
+        let health = evaluate(HealthInputs { is_clock_trusted: false, ..inputs(u32::from(SLOTS), 0) });
         assert_eq!(health.state, HealthState::Starting);
     }
 }

@@ -17,8 +17,8 @@ pub mod table;
 pub mod tracking;
 
 pub mod batch;
+pub mod collection_read;
 pub mod fast_path;
-pub mod lookup;
 
 mod http;
 mod transaction_request;
@@ -28,7 +28,7 @@ pub mod commands;
 pub mod pipeline;
 pub mod render;
 
-mod acknowledgements;
+mod acknowledgments;
 mod connection_table;
 mod footprint;
 pub mod health;

@@ -31,7 +31,7 @@ const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval while neither notifications nor client-side caching need expiry events.
 const EXPIRY_POLL_INTERVAL_IDLE: Duration = Duration::from_secs(1);
 /// The event for a new consumer in a stream's consumer group.
-const NEW_CONSUMER: &str = "xgroup-createconsumer";
+const CREATE_CONSUMER_EVENT: &str = "xgroup-createconsumer";
 /// The maximum number of expiry index entries that are read at a time.
 const EXPIRED_BATCH_MAX: usize = 1_000;
 
@@ -46,40 +46,41 @@ pub struct WrittenKey {
 }
 
 /// The keys that `command` may change when it runs in database `db`.
-pub fn written(command: &Command, args: Args<'_>, db: u8) -> Vec<WrittenKey> {
+pub fn written_keys(command: &Command, args: Args<'_>, db: u8) -> Vec<WrittenKey> {
     // Redis's key flags mark XREADGROUP as read-only, although it can create a consumer.
     let is_written = |(_, flags): &(usize, crate::client::table::FlagSet)| {
         !flags.contains("RO") || command.name == "xreadgroup"
     };
     let events = events_of(command, args);
     let keys = command.keys(args).filter(is_written).map(|(index, _)| args.arg(index).to_vec());
-    let mut written = Vec::new();
-    for (at, key) in keys.enumerate() {
-        let event = events.get(at).or(events.last()).cloned().unwrap_or_default();
-        written.push(WrittenKey { db, key, class: command.event_class(), event });
+    let mut written_keys = Vec::new();
+    for (key_index, key) in keys.enumerate() {
+        let event = events.get(key_index).or(events.last()).cloned().unwrap_or_default();
+        written_keys.push(WrittenKey { db, key, class: command.event_class(), event });
     }
     // MOVE and COPY take the destination database as an argument.
-    let other = match command.name {
+    let target_db = match command.name {
         "move" => Some(args.arg(2)),
         "copy" => args.iter().skip_while(|arg| !is(arg, "DB")).nth(1),
         _ => None,
     };
-    let other = other.and_then(integer).and_then(|db| u8::try_from(db).ok());
-    match (command.name, other, written.first_mut()) {
+    let target_db = target_db.and_then(integer).and_then(|db| u8::try_from(db).ok());
+    match (command.name, target_db, written_keys.first_mut()) {
         ("copy", Some(db), Some(copy)) => copy.db = db,
         ("move", Some(db), Some(from)) => {
             let to = WrittenKey { db, key: from.key.clone(), class: from.class, event: "move_to".into() };
-            written.push(to);
+            written_keys.push(to);
         }
         _ => {}
     }
-    written
+    written_keys
 }
 
 /// Redis's event names for the keys that `command` writes, in order. The last name also applies to any
 /// further keys.
 fn events_of(command: &Command, args: Args<'_>) -> Vec<String> {
-    let end = |arg: &[u8], left: &str, right: &str| if is(arg, "LEFT") { left } else { right }.to_string();
+    let event_for_side =
+        |arg: &[u8], left: &str, right: &str| if is(arg, "LEFT") { left } else { right }.to_string();
     let event = match command.name {
         "bitop" | "getset" | "mset" | "msetnx" | "psetex" | "setex" | "setnx" | "vc.set" => "set",
         "incr" | "decr" | "decrby" => "incrby",
@@ -100,14 +101,17 @@ fn events_of(command: &Command, args: Args<'_>) -> Vec<String> {
         "lmpop" if args.iter().any(|arg| is(arg, "LEFT")) => "lpop",
         "lmpop" => "rpop",
         "lmove" => {
-            return vec![end(args.arg(3), "lpop", "rpop"), end(args.arg(4), "lpush", "rpush")];
+            return vec![
+                event_for_side(args.arg(3), "lpop", "rpop"),
+                event_for_side(args.arg(4), "lpush", "rpush"),
+            ];
         }
         "rename" | "renamenx" => return vec!["rename_from".into(), "rename_to".into()],
         "rpoplpush" => return vec!["rpop".into(), "lpush".into()],
         "smove" => return vec!["srem".into(), "sadd".into()],
-        "xautoclaim" | "xclaim" | "xreadgroup" => NEW_CONSUMER,
+        "xautoclaim" | "xclaim" | "xreadgroup" => CREATE_CONSUMER_EVENT,
         group if group.starts_with("xgroup|") => return vec![group.replace('|', "-")],
-        own_event => own_event,
+        command_event => command_event,
     };
     vec![event.into()]
 }
@@ -119,11 +123,13 @@ impl WrittenKey {
         if before.digest() == after.digest() || !existed && !exists {
             return Vec::new();
         }
-        let own_event = (self.class, self.event.as_str());
+        let command_event = (self.class, self.event.as_str());
         // As in Redis, XACK publishes no event, and commands that read or claim entries publish one only if
         // they create a consumer.
         let consumers = |record: &Record| record.elements().map_or(0, stream::consumers);
-        if self.event == "xack" || self.event == NEW_CONSUMER && consumers(after) <= consumers(before) {
+        if self.event == "xack"
+            || self.event == CREATE_CONSUMER_EVENT && consumers(after) <= consumers(before)
+        {
             return Vec::new();
         }
         let expiry = after.expiry(now);
@@ -134,9 +140,9 @@ impl WrittenKey {
         }
         match self.event.as_str() {
             "expire" if exists && expiry.is_none() => events.push(('g', "persist")),
-            "rename_from" | "move_from" => events.push(own_event),
-            _ if exists => events.push(own_event),
-            _ if removes_elements => events.extend([own_event, ('g', "del")]),
+            "rename_from" | "move_from" => events.push(command_event),
+            _ if exists => events.push(command_event),
+            _ if removes_elements => events.extend([command_event, ('g', "del")]),
             _ => events.push(('g', "del")),
         }
         let entries = |record: &Record| record.elements().map_or(0, stream::length);
@@ -151,18 +157,18 @@ impl WrittenKey {
 }
 
 /// Runs `command`, which may change `written_keys`, and publishes the resulting events.
-pub async fn observe(
+pub async fn run_and_notify(
     cx: &CommandContext,
-    written: Vec<WrittenKey>,
+    written_keys: Vec<WrittenKey>,
     command: impl Future<Output = Reply>,
 ) -> Reply {
     let enabled = cx.node().config.load().notify_keyspace_events;
     let mut before = Vec::new();
-    for WrittenKey { db, key, .. } in &written {
+    for WrittenKey { db, key, .. } in &written_keys {
         before.push(cx.peek(*db, key).await);
     }
     let reply = command.await;
-    for (written_key, before) in written.iter().zip(before) {
+    for (written_key, before) in written_keys.iter().zip(before) {
         // No event is published for a key that cannot be read.
         let (Some(before), Some(after)) = (before, cx.peek(written_key.db, &written_key.key).await) else {
             continue;
@@ -215,10 +221,10 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>) {
             let store = Arc::clone(&worker.node().store);
             // Storage errors are reported elsewhere.
             let (keys, next_cursor) =
-                blocking(move || expired(&store, cursor, now)).await.unwrap_or_default();
+                blocking(move || expired_keys(&store, cursor, now)).await.unwrap_or_default();
             next = next_cursor;
             for (db, key) in keys {
-                worker.node().store.note_expired(KeyRef::new(db, &key));
+                worker.node().store.record_expired(KeyRef::new(db, &key));
                 if is_published && is_primary(&worker, KeyRef::new(db, &key)) {
                     for (channel, message) in event_messages(enabled, (db, &key), "expired") {
                         publish_event(&worker, &shared, &channel, &message).await;
@@ -243,16 +249,17 @@ pub fn notify_evicted(worker: &Rc<Worker>, shared: &Arc<SharedState>, db: u8, ke
 }
 
 /// Keys, each with its database.
-type Keys = BTreeSet<(u8, Vec<u8>)>;
+type KeySet = BTreeSet<(u8, Vec<u8>)>;
 
 /// The next keys after `cursor` that have expired by `now`, and the cursor to continue from if there may be
 /// more.
-fn expired(
+fn expired_keys(
     store: &Store,
     cursor: ExpiryCursor,
     now: UnixMillis,
-) -> Result<(Keys, Option<ExpiryCursor>), StorageError> {
-    let (mut expired, (entries, next)) = (Keys::new(), store.expired_after(cursor, now, EXPIRED_BATCH_MAX)?);
+) -> Result<(KeySet, Option<ExpiryCursor>), StorageError> {
+    let (mut expired_keys, (entries, next)) =
+        (KeySet::new(), store.expired_after(cursor, now, EXPIRED_BATCH_MAX)?);
     for entry in entries {
         let record =
             store.read(KeyRef::new(entry.db, &entry.key).with_projection(Projection::NO_ELEMENTS))?;
@@ -265,10 +272,10 @@ fn expired(
             _ => None,
         };
         if current == Some(entry.version) && !record.is_live(now) {
-            expired.insert((entry.db, entry.key));
+            expired_keys.insert((entry.db, entry.key));
         }
     }
-    Ok((expired, next))
+    Ok((expired_keys, next))
 }
 
 /// Whether this node is the primary of `key`: its first live replica.
@@ -291,8 +298,8 @@ mod tests {
 
     fn events_for(line: &str) -> Vec<(u8, String, char, String)> {
         let args: OwnedArgs = line.split(' ').collect();
-        let written = written(resolve(args.args()).unwrap(), args.args(), 3);
-        written
+        let written_keys = written_keys(resolve(args.args()).unwrap(), args.args(), 3);
+        written_keys
             .into_iter()
             .map(|key| (key.db, String::from_utf8(key.key).unwrap(), key.class, key.event))
             .collect()
@@ -334,8 +341,8 @@ mod tests {
         let (none, one, other) = (Record::ABSENT, record(1, Some(b"1"), None), record(2, Some(b"2"), None));
         let (deleted, expiring) = (record(3, None, None), record(4, Some(b"1"), Some(900)));
         let events = |class, event: &str, before: &Record, after: &Record| -> String {
-            let written = WrittenKey { db: 0, key: Vec::new(), class, event: event.into() };
-            let events = written.events(before, after, UnixMillis(100));
+            let written_key = WrittenKey { db: 0, key: Vec::new(), class, event: event.into() };
+            let events = written_key.events(before, after, UnixMillis(100));
             events.iter().map(|(class, event)| format!("{class}:{event} ")).collect()
         };
         for (class, event, before, after, expected) in [
@@ -371,10 +378,11 @@ mod tests {
         }
         write(b"b", 2, Some(b"v"), None);
         write(b"c", 2, None, None);
-        let expired =
-            |since, now| expired(&store, ExpiryCursor::at(UnixMillis(since)), UnixMillis(now)).unwrap().0;
-        assert_eq!(expired(400, 499), BTreeSet::new());
-        assert_eq!(expired(499, 600), BTreeSet::from([(0, b"a".to_vec())]));
-        assert_eq!(expired(600, 700), BTreeSet::new());
+        let expired_keys = |since, now| {
+            expired_keys(&store, ExpiryCursor::at(UnixMillis(since)), UnixMillis(now)).unwrap().0
+        };
+        assert_eq!(expired_keys(400, 499), BTreeSet::new());
+        assert_eq!(expired_keys(499, 600), BTreeSet::from([(0, b"a".to_vec())]));
+        assert_eq!(expired_keys(600, 700), BTreeSet::new());
     }
 }

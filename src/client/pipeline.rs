@@ -49,7 +49,7 @@ const TAIL_BYTES_MAX: usize = 16 << 20;
 /// Pub/sub messages of at least this size are shared between subscribers. Shorter ones are copied.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 /// A long string is copied to the output buffer in chunks of this size.
-const FEED_CHUNK_BYTES: usize = 512 << 10;
+const OUTPUT_CHUNK_BYTES: usize = 512 << 10;
 
 /// How a command accesses its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +75,8 @@ impl Access {
     pub fn of(command: &Command, args: Args<'_>, db: u8) -> (u64, Access) {
         let mut keys = command.keys(args);
         match (keys.next(), keys.next()) {
-            (Some((only, _)), None) if !command.is_barrier => {
-                let hash = KeyRef::new(db, args.arg(only)).hash64();
+            (Some((key_index, _)), None) if !command.is_barrier => {
+                let hash = KeyRef::new(db, args.arg(key_index)).hash64();
                 (hash, if command.flags.contains("write") { Access::Rmw } else { Access::Read })
             }
             _ => (0, Access::Barrier),
@@ -106,13 +106,13 @@ pub struct PendingCommand {
     pub access: Access,
     /// The protocol version of its reply.
     pub resp: Resp,
-    pub render: ReplyShape,
+    pub shape: ReplyShape,
     /// The command, for the metrics.
     pub command: &'static Command,
     /// Its start time, in monotonic microseconds.
     pub started_us: u64,
     /// `CLIENT REPLY OFF` or `SKIP`: its reply is not sent.
-    pub silent: bool,
+    pub is_suppressed: bool,
 }
 
 /// A connection's commands in flight, and its unsent replies.
@@ -122,9 +122,9 @@ pub struct Pipeline {
     /// The output that follows `out`. Each entry is a long string, which is shared and only copied just
     /// before it is sent, and the replies that follow it.
     shared_chunks: VecDeque<(Bytes, Vec<u8>)>,
-    slots: VecDeque<ReplySlot>,
+    reply_slots: VecDeque<ReplySlot>,
     /// The sequence number of the first entry in `reply_slots`.
-    head: u32,
+    head_sequence: u32,
     in_flight: usize,
     /// The total actual or expected size of the replies in `reply_slots`.
     slot_bytes: usize,
@@ -139,12 +139,12 @@ pub struct Pipeline {
 impl Pipeline {
     /// Creates a pipeline whose sequence numbers start at `first_sequence`, and whose large replies draw on
     /// `memory`.
-    pub fn starting_at(first: u32, memory: Reservation) -> Pipeline {
+    pub fn starting_at(first_sequence: u32, memory: Reservation) -> Pipeline {
         Pipeline {
             out: Vec::new(),
             shared_chunks: VecDeque::new(),
-            slots: VecDeque::new(),
-            head: first,
+            reply_slots: VecDeque::new(),
+            head_sequence: first_sequence,
             in_flight: 0,
             slot_bytes: 0,
             expected_bytes: EXPECTED_BYTES_START,
@@ -155,18 +155,18 @@ impl Pipeline {
 
     /// The sequence number of the next command.
     pub fn next_sequence(&self) -> u32 {
-        self.head.wrapping_add(u32::try_from(self.slots.len()).unwrap_or(u32::MAX))
+        self.head_sequence.wrapping_add(u32::try_from(self.reply_slots.len()).unwrap_or(u32::MAX))
     }
 
     /// Whether the limit on reply memory allows another command to start.
     pub fn has_capacity(&self) -> bool {
-        self.unsent() + self.slot_bytes
+        self.unsent_bytes() + self.slot_bytes
             < if self.is_over_budget { UNCOUNTED_OUTPUT_BYTES } else { REPLY_BYTES_MAX }
     }
 
     /// The number of bytes that are ready to be sent. It includes all of `out`, even if a part of that buffer
     /// has already been sent.
-    pub fn unsent(&self) -> usize {
+    pub fn unsent_bytes(&self) -> usize {
         let shared_bytes: usize =
             self.shared_chunks.iter().map(|(string, following)| string.len() + following.len()).sum();
         self.out.len() + shared_bytes
@@ -174,36 +174,37 @@ impl Pipeline {
 
     /// Reserves memory for the buffered replies and `bytes` more. Returns whether they fit in the budget.
     fn reserve(&mut self, bytes: usize) -> bool {
-        let out_of_order_bytes: usize = self.slots.iter().map(|slot| slot.reply.len()).sum();
-        let held = self.unsent() + out_of_order_bytes + bytes;
-        let counted = held.saturating_sub(UNCOUNTED_OUTPUT_BYTES).next_multiple_of(UNCOUNTED_OUTPUT_BYTES);
+        let out_of_order_bytes: usize = self.reply_slots.iter().map(|slot| slot.reply.len()).sum();
+        let buffered_bytes = self.unsent_bytes() + out_of_order_bytes + bytes;
+        let counted =
+            buffered_bytes.saturating_sub(UNCOUNTED_OUTPUT_BYTES).next_multiple_of(UNCOUNTED_OUTPUT_BYTES);
         self.is_over_budget = resize(&mut self.memory, counted).is_err();
         !self.is_over_budget
     }
 
     /// Reserves memory for output that was appended without a reservation.
-    fn count_output(&mut self) {
-        if self.unsent() > self.memory.bytes() + UNCOUNTED_OUTPUT_BYTES {
+    fn reserve_for_output(&mut self) {
+        if self.unsent_bytes() > self.memory.bytes() + UNCOUNTED_OUTPUT_BYTES {
             self.reserve(0);
         }
     }
 
     /// Returns the memory of sent replies to the budget. A buffer is freed only once all of it is sent.
-    pub fn release(&mut self) {
-        if (self.holds_memory() || self.is_over_budget) && self.unsent() == 0 {
+    pub fn release_memory(&mut self) {
+        if (self.holds_memory() || self.is_over_budget) && self.unsent_bytes() == 0 {
             self.reserve(0);
         }
     }
 
     /// Whether the client's unread output exceeds what the budget can cover.
     pub fn is_over_budget(&self) -> bool {
-        self.is_over_budget && self.unsent() > self.memory.bytes() + UNCOUNTED_OUTPUT_BYTES
+        self.is_over_budget && self.unsent_bytes() > self.memory.bytes() + UNCOUNTED_OUTPUT_BYTES
     }
 
     /// Frees the output of a connection that is closed.
     pub fn discard_output(&mut self) {
         (self.out, self.shared_chunks) = Default::default();
-        self.release();
+        self.release_memory();
     }
 
     /// Whether its replies draw on the node's memory budget.
@@ -212,11 +213,11 @@ impl Pipeline {
     }
 
     /// Copies the next chunk of output from `shared_chunks` to `out`. Returns whether more remains.
-    pub fn feed(&mut self) -> bool {
-        while self.out.len() < FEED_CHUNK_BYTES
+    pub fn refill_output(&mut self) -> bool {
+        while self.out.len() < OUTPUT_CHUNK_BYTES
             && let Some((string, following)) = self.shared_chunks.front_mut()
         {
-            self.out.extend_from_slice(&string.split_to(string.len().min(FEED_CHUNK_BYTES)));
+            self.out.extend_from_slice(&string.split_to(string.len().min(OUTPUT_CHUNK_BYTES)));
             if string.is_empty() {
                 self.out.append(following);
                 self.shared_chunks.pop_front();
@@ -246,10 +247,10 @@ impl Pipeline {
         if self.in_flight == 0 {
             return true;
         }
-        if access == Access::Barrier || self.slots.len() >= IN_FLIGHT_MAX {
+        if access == Access::Barrier || self.reply_slots.len() >= IN_FLIGHT_MAX {
             return false;
         }
-        self.slots.iter().filter_map(|slot| slot.pending.as_ref()).all(|earlier| {
+        self.reply_slots.iter().filter_map(|slot| slot.pending.as_ref()).all(|earlier| {
             earlier.access != Access::Barrier
                 && (earlier.key_hash != key_hash || access.allows_after(earlier.access))
         })
@@ -257,7 +258,7 @@ impl Pipeline {
 
     /// Whether the most recently started command is a single-key read that is still in flight.
     pub fn is_reading(&self) -> bool {
-        let last = self.slots.back().and_then(|slot| slot.pending.as_ref());
+        let last = self.reply_slots.back().and_then(|slot| slot.pending.as_ref());
         last.is_some_and(|last| matches!(last.access, Access::Read | Access::DiskRead))
     }
 
@@ -265,24 +266,24 @@ impl Pipeline {
     /// [`Pipeline::complete`].
     pub fn begin(&mut self, pending: PendingCommand) -> u32 {
         let sequence = self.next_sequence();
-        let bytes = if pending.render.is_short() { 0 } else { self.expected_bytes };
+        let bytes = if pending.shape.is_short() { 0 } else { self.expected_bytes };
         self.slot_bytes += bytes;
-        self.slots.push_back(ReplySlot { pending: Some(pending), bytes, reply: Vec::new() });
+        self.reply_slots.push_back(ReplySlot { pending: Some(pending), bytes, reply: Vec::new() });
         self.in_flight += 1;
         sequence
     }
 
     /// Marks the most recently started command as a disk read, whose reply may be large.
-    pub fn expect_long(&mut self) {
-        self.expect(self.expected_bytes.max(EXPECTED_BYTES_DISK));
-        if let Some(pending) = self.slots.back_mut().and_then(|slot| slot.pending.as_mut()) {
+    pub fn expect_disk_read(&mut self) {
+        self.expect_reply_bytes(self.expected_bytes.max(EXPECTED_BYTES_DISK));
+        if let Some(pending) = self.reply_slots.back_mut().and_then(|slot| slot.pending.as_mut()) {
             pending.access = Access::DiskRead;
         }
     }
 
     /// Sets the expected reply size of the most recently started command.
-    pub fn expect(&mut self, bytes: usize) {
-        if let Some(slot) = self.slots.back_mut() {
+    pub fn expect_reply_bytes(&mut self, bytes: usize) {
+        if let Some(slot) = self.reply_slots.back_mut() {
             self.slot_bytes = self.slot_bytes - slot.bytes + bytes;
             slot.bytes = bytes;
         }
@@ -296,9 +297,9 @@ impl Pipeline {
         outcome: &Outcome,
         now_wall_ms: u64,
     ) -> Option<(&'static Command, u64)> {
-        let next = self.slots.front().and_then(|slot| slot.pending.as_ref());
-        if sequence == self.head
-            && next.is_some_and(|next| !next.silent)
+        let next = self.reply_slots.front().and_then(|slot| slot.pending.as_ref());
+        if sequence == self.head_sequence
+            && next.is_some_and(|next| !next.is_suppressed)
             && let Some(string) = long_string(outcome, now_wall_ms)
         {
             let length = string.len();
@@ -308,11 +309,11 @@ impl Pipeline {
             } else {
                 Writer::new(self.tail(), Resp::Two).error(REPLY_TOO_LARGE);
             }
-            let done = self.complete_with(sequence, |_, _, _| ());
+            let completed = self.complete_with(sequence, |_, _, _| ());
             self.expected_bytes = self.expected_bytes.max(length);
-            return done;
+            return completed;
         }
-        self.complete_with(sequence, |out, resp, kind| render(outcome, kind, resp, now_wall_ms, out))
+        self.complete_with(sequence, |out, resp, shape| render(outcome, shape, resp, now_wall_ms, out))
     }
 
     /// Like [`Pipeline::complete`], with the reply that `write` appends.
@@ -321,16 +322,16 @@ impl Pipeline {
         sequence: u32,
         write: impl FnOnce(&mut Vec<u8>, Resp, ReplyShape),
     ) -> Option<(&'static Command, u64)> {
-        let index = sequence.wrapping_sub(self.head) as usize;
-        let slot = self.slots.get_mut(index)?;
-        let PendingCommand { resp, render, command, started_us, silent, .. } = slot.pending.take()?;
+        let index = sequence.wrapping_sub(self.head_sequence) as usize;
+        let slot = self.reply_slots.get_mut(index)?;
+        let PendingCommand { resp, shape, command, started_us, is_suppressed, .. } = slot.pending.take()?;
         self.in_flight -= 1;
         self.slot_bytes -= slot.bytes;
         // The oldest command's reply is written directly after the output that is ready to be sent.
         let mut out = if index == 0 { std::mem::take(self.tail()) } else { Vec::new() };
         let before = out.len();
-        if !silent {
-            write(&mut out, resp, render);
+        if !is_suppressed {
+            write(&mut out, resp, shape);
         }
         let reply_bytes = out.len() - before;
         if reply_bytes >= COUNTED_BYTES_MIN && !self.reserve(out.len()) {
@@ -342,13 +343,13 @@ impl Pipeline {
         if index == 0 {
             *self.tail() = out;
             self.pop_head();
-            self.advance();
-            self.count_output();
-        } else if let Some(slot) = self.slots.get_mut(index) {
+            self.output_completed_replies();
+            self.reserve_for_output();
+        } else if let Some(slot) = self.reply_slots.get_mut(index) {
             self.slot_bytes += out.len();
             (slot.bytes, slot.reply) = (out.len(), out);
         }
-        if !render.is_short() {
+        if !shape.is_short() {
             self.expected_bytes = reply_bytes.max(self.expected_bytes / 2).max(EXPECTED_BYTES_MIN);
         }
         Some((command, started_us))
@@ -356,37 +357,37 @@ impl Pipeline {
 
     /// Appends an immediate reply behind all earlier ones.
     pub fn write_immediate(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        if self.slots.is_empty() {
+        if self.reply_slots.is_empty() {
             write(self.tail());
-            return self.count_output();
+            return self.reserve_for_output();
         }
         let mut reply = Vec::new();
         write(&mut reply);
         // The number of immediate replies is unbounded, so count the slot's own size too.
         let bytes = reply.len() + size_of::<ReplySlot>();
         self.slot_bytes += bytes;
-        self.slots.push_back(ReplySlot { pending: None, bytes, reply });
+        self.reply_slots.push_back(ReplySlot { pending: None, bytes, reply });
     }
 
     /// Whether the reply of command `sequence` is still to be written.
     pub fn is_reply_pending(&self, sequence: u32) -> bool {
-        (sequence.wrapping_sub(self.head) as usize) < self.slots.len()
+        (sequence.wrapping_sub(self.head_sequence) as usize) < self.reply_slots.len()
     }
 
     /// Writes an out-of-band push message at once, ahead of the replies of commands in flight.
     pub fn write_push(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(self.tail());
-        self.count_output();
+        self.reserve_for_output();
     }
 
     /// Writes the RESP3-encoded pub/sub `message` in the protocol `resp`: at once, or with
     /// `is_after_pending`, after the replies of all commands in flight.
     pub fn write_message(&mut self, message: &Bytes, resp: Resp, is_after_pending: bool) {
         // The RESP2 and RESP3 encodings differ only in their first byte.
-        let kind = if resp == Resp::Three { b'>' } else { b'*' };
+        let type_byte = if resp == Resp::Three { b'>' } else { b'*' };
         let rest = message.get(1..).unwrap_or_default();
         let write = |out: &mut Vec<u8>| {
-            out.push(kind);
+            out.push(type_byte);
             out.extend_from_slice(rest);
         };
         if is_after_pending {
@@ -394,15 +395,15 @@ impl Pipeline {
         } else if rest.len() < SHARED_BYTES_MIN {
             write(self.tail());
         } else {
-            self.tail().push(kind);
+            self.tail().push(type_byte);
             self.shared_chunks.push_back((message.slice(1..), Vec::new()));
         }
     }
 
     /// Ensures that the most recently started command gets a reply, regardless of `CLIENT REPLY`.
     pub fn force_reply(&mut self) {
-        if let Some(pending) = self.slots.back_mut().and_then(|slots| slots.pending.as_mut()) {
-            pending.silent = false;
+        if let Some(pending) = self.reply_slots.back_mut().and_then(|slot| slot.pending.as_mut()) {
+            pending.is_suppressed = false;
         }
     }
 
@@ -412,16 +413,16 @@ impl Pipeline {
     }
 
     fn pop_head(&mut self) {
-        self.slots.pop_front();
-        self.head = self.head.wrapping_add(1);
+        self.reply_slots.pop_front();
+        self.head_sequence = self.head_sequence.wrapping_add(1);
     }
 
     /// Moves the completed replies at the front of `reply_slots` to the output.
-    fn advance(&mut self) {
-        while let Some(ReplySlot { pending: None, bytes, reply }) = self.slots.front_mut() {
+    fn output_completed_replies(&mut self) {
+        while let Some(ReplySlot { pending: None, bytes, reply }) = self.reply_slots.front_mut() {
             self.slot_bytes -= *bytes;
             let reply = std::mem::take(reply);
-            if reply.len() < FEED_CHUNK_BYTES {
+            if reply.len() < OUTPUT_CHUNK_BYTES {
                 self.tail().extend_from_slice(&reply);
             } else {
                 self.shared_chunks.push_back((reply.into(), Vec::new()));

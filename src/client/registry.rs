@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use gyre_cluster::time::MonoMicros;
-use gyre_cluster::tracking::TrackingClientId;
+use gyre_cluster::tracking::ClientId;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -35,7 +35,7 @@ pub struct ClientEntry {
     pub buffers: Mutex<BufferSizes>,
     mailbox: Mailbox,
     /// Identifies the connection's worker and its index there.
-    handle: OnceLock<TrackingClientId>,
+    handle: OnceLock<ClientId>,
     killed: AtomicBool,
     /// Unblocks the connection's blocking command, if it has one.
     unblock: Mutex<Option<oneshot::Sender<UnblockReason>>>,
@@ -113,13 +113,13 @@ impl ClientEntry {
         self.last_active_us.store(now.0, Ordering::Relaxed);
     }
 
-    pub fn set_handle(&self, handle: TrackingClientId) {
+    pub fn set_handle(&self, handle: ClientId) {
         // The handle is set only once, when the connection is accepted.
         let _ = self.handle.set(handle);
     }
 
     /// The connection's handle; `None` for a placeholder entry.
-    pub fn handle(&self) -> Option<TrackingClientId> {
+    pub fn handle(&self) -> Option<ClientId> {
         self.handle.get().copied()
     }
 

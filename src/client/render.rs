@@ -7,7 +7,7 @@ use gyre_collections::{CollectionError, CollectionReply};
 use gyre_protocol::{Resp, Writer};
 use gyre_storage::{PART_BYTES, Record, UnixMillis, ValueView};
 
-use crate::client::commands::{CommandError, elements};
+use crate::client::commands::{CommandError, collections};
 
 /// The shape of a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +101,7 @@ pub fn write_collection_reply(reply: &CollectionReply, writer: &mut Writer<'_>) 
             items
         }
         // The other replies are short or rare, so the conversion costs little.
-        other => return elements::reply(other.clone()).write(writer),
+        other => return collections::reply(other.clone()).write(writer),
     };
     items.iter().for_each(|item| write_collection_reply(item, writer));
 }
@@ -122,7 +122,7 @@ mod tests {
         for resp in [Resp::Two, Resp::Three] {
             let (mut written, mut expected) = (Vec::new(), Vec::new());
             write_collection_reply(&reply, &mut Writer::new(&mut written, resp));
-            elements::reply(reply.clone()).write(&mut Writer::new(&mut expected, resp));
+            collections::reply(reply.clone()).write(&mut Writer::new(&mut expected, resp));
             assert_eq!(written.escape_ascii().to_string(), expected.escape_ascii().to_string());
         }
     }

@@ -13,13 +13,13 @@ use gyre_protocol::{Limits, Parsed, Parser, integer};
 use gyre_storage::{ElementKind, Hlc, KeyRef, Record};
 use tokio::sync::oneshot;
 
-use crate::client::acknowledgements::Acknowledgements;
+use crate::client::acknowledgments::Acknowledgments;
 use crate::client::acl::refresh::{PeerCopy, refresh};
 use crate::client::commands::{Arguments, CommandContext};
 use crate::client::connections::Connections;
 use crate::client::monitoring;
 use crate::client::scripts::ScriptRequest;
-use crate::client::transaction_request::put_request;
+use crate::client::transaction_request::encode_request;
 use crate::worker::Worker;
 use crate::worker::node::Node;
 use crate::worker::wait_queues::{WaitCondition, WaitQueueEntry};
@@ -35,11 +35,11 @@ const WOKEN_WAITER_GRACE: Duration = Duration::from_millis(50);
 /// Requests to join a key's wait queue.
 const WAIT: &[u8] = b"wait";
 /// Requests to leave a key's wait queue.
-const CANCEL_WAIT: &[u8] = b"call-off";
+const CANCEL_WAIT: &[u8] = b"cancel-wait";
 /// Requests that a node reload the ACL users.
-const REFRESH_USERS: &[u8] = b"renew-users";
+const REFRESH_USERS: &[u8] = b"refresh-users";
 /// Requests a node's copy of the ACL users. The reply is [`HAS_COPY`] followed by the record, or empty.
-const GET_USERS: &[u8] = b"copy-users";
+const GET_USERS: &[u8] = b"get-users";
 const HAS_COPY: &[u8] = b"+";
 /// Requests the current acknowledgment counts of receipts. The arguments are the receipts and the index of
 /// the worker that owns their ledger.
@@ -54,17 +54,17 @@ pub async fn wait_for<'a>(
     cx: &'a CommandContext,
     db: u8,
     key: &'a [u8],
-    wanted: WaitCondition,
-    since: Hlc,
+    condition: WaitCondition,
+    waiting_since: Hlc,
 ) -> WaitGuard<'a> {
     let (node, key_ref) = (cx.node(), KeyRef::new(db, key));
-    let primary = cx.worker().inspect(|core| core.primary_of(key_ref, cx.levels().quorums));
+    let primary = cx.worker().inspect(|core| core.primary_of(key_ref, cx.levels().quorum_mode));
     let Some(primary) = primary.filter(|primary| *primary != node.id) else {
-        return Either::Left(wait_locally(cx.worker(), key_ref, wanted, since).await);
+        return Either::Left(wait_locally(cx.worker(), key_ref, condition, waiting_since).await);
     };
     let guard = RemoteWaitGuard { worker: cx.worker(), primary, key: key_ref, waiter_id: rand::random() };
-    let numbers = [guard.waiter_id, u64::from(db), wanted.kind as u64, since.0];
-    if call(cx.worker(), primary, &[WAIT, key], numbers.into_iter().chain(wanted.last_seen_entry))
+    let numbers = [guard.waiter_id, u64::from(db), condition.kind as u64, waiting_since.0];
+    if call(cx.worker(), primary, &[WAIT, key], numbers.into_iter().chain(condition.last_seen_entry))
         .await
         .is_none()
     {
@@ -103,7 +103,7 @@ pub async fn call(
     let numbers = numbers.into_iter().map(|number| number.cast_signed().to_string().into_bytes());
     let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.to_vec()).chain(numbers).collect();
     let mut out = Vec::new();
-    put_request(&mut out, args.iter().map(Vec::as_slice));
+    encode_request(&mut out, args.iter().map(Vec::as_slice));
     match worker.execute(|core, shell, now, tag| core.run_transaction_on(shell, now, tag, node, out)).await {
         Outcome::RpcReplies(mut responses) => responses.pop().map(|(_, response)| response),
         _ => None,
@@ -130,15 +130,15 @@ pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
 pub async fn refresh_receipts(
     worker: &Rc<Worker>,
     ledger: LedgerId,
-    receipts: &Acknowledgements,
-) -> Option<Acknowledgements> {
+    receipts: &Acknowledgments,
+) -> Option<Acknowledgments> {
     if ledger.node == worker.node().id {
         return receipts.refresh_on(worker.node(), ledger.worker).await;
     }
     let mut bytes = Vec::new();
     receipts.encode(&mut bytes);
     let reply = call(worker, ledger.node, &[REFRESH_RECEIPTS, &bytes], [ledger.worker.into()]).await?;
-    Acknowledgements::decode(&reply).ok().map(|(refreshed, _)| refreshed)
+    Acknowledgments::decode(&reply).ok().map(|(refreshed, _)| refreshed)
 }
 
 /// The other members of the cluster.
@@ -157,11 +157,11 @@ pub async fn call_all_peers(worker: &Rc<Worker>, request: &[&[u8]]) -> Vec<Optio
 async fn wait_locally<'a>(
     worker: &'a Worker,
     key: KeyRef<'_>,
-    wanted: WaitCondition,
-    since: Hlc,
+    condition: WaitCondition,
+    waiting_since: Hlc,
 ) -> WaitQueueEntry<'a> {
     let node = worker.node();
-    let mut waiter = node.wait_queues.join(&node.store, worker.now().wall, key, wanted, since);
+    let mut waiter = node.wait_queues.join(&node.store, worker.now().wall, key, condition, waiting_since);
     let _ = tokio::time::timeout(QUEUE_WAIT_MAX, &mut waiter.woken).await;
     waiter
 }
@@ -173,14 +173,14 @@ async fn wait_for_remote_client(
     waiter_id: u64,
     db: u8,
     key: Vec<u8>,
-    wanted: WaitCondition,
-    since: Hlc,
+    condition: WaitCondition,
+    waiting_since: Hlc,
 ) {
     let (canceled, (wake, woken)) =
         (worker.node().wait_queues.register_remote(waiter_id), oneshot::channel::<()>());
     tokio::task::spawn_local(async move {
         let waiting = async {
-            let _waiter = wait_locally(&worker, KeyRef::new(db, &key), wanted, since).await;
+            let _waiter = wait_locally(&worker, KeyRef::new(db, &key), condition, waiting_since).await;
             drop(wake);
             tokio::time::sleep(WOKEN_WAITER_GRACE).await;
         };
@@ -194,12 +194,12 @@ async fn wait_for_remote_client(
 
 /// A decoded RPC from another node.
 pub(super) enum RpcRequest {
-    Wait { waiter_id: u64, db: u8, key: Vec<u8>, wanted: WaitCondition, since: Hlc },
+    Wait { waiter_id: u64, db: u8, key: Vec<u8>, condition: WaitCondition, waiting_since: Hlc },
     CancelWait { waiter_id: u64 },
     Script(ScriptRequest),
     RefreshUsers,
     GetUsers,
-    RefreshReceipts { owner: u16, receipts: Acknowledgements },
+    RefreshReceipts { ledger_worker: u16, receipts: Acknowledgments },
     Monitoring(Arguments),
 }
 
@@ -213,18 +213,18 @@ impl RpcRequest {
         let byte = |index| number(index).and_then(|number| u8::try_from(number).ok());
         match args.arg(0) {
             WAIT => {
-                let wanted =
+                let condition =
                     WaitCondition { kind: ElementKind::from_code(byte(4)?)?, last_seen_entry: number(6) };
-                let (key, since) = (args.arg(1).to_vec(), Hlc(number(5)?));
-                Some(RpcRequest::Wait { waiter_id: number(2)?, db: byte(3)?, key, wanted, since })
+                let (key, waiting_since) = (args.arg(1).to_vec(), Hlc(number(5)?));
+                Some(RpcRequest::Wait { waiter_id: number(2)?, db: byte(3)?, key, condition, waiting_since })
             }
             CANCEL_WAIT => Some(RpcRequest::CancelWait { waiter_id: number(2)? }),
             ScriptRequest::NAME => ScriptRequest::decode(args).map(RpcRequest::Script),
             GET_USERS => Some(RpcRequest::GetUsers),
             REFRESH_USERS => Some(RpcRequest::RefreshUsers),
             REFRESH_RECEIPTS => {
-                let (receipts, _) = Acknowledgements::decode(args.arg(1)).ok()?;
-                Some(RpcRequest::RefreshReceipts { owner: number(2)?.try_into().ok()?, receipts })
+                let (receipts, _) = Acknowledgments::decode(args.arg(1)).ok()?;
+                Some(RpcRequest::RefreshReceipts { ledger_worker: number(2)?.try_into().ok()?, receipts })
             }
             monitoring::MONITORING_RPC => Some(RpcRequest::Monitoring(args.to_owned())),
             _ => None,
@@ -233,12 +233,12 @@ impl RpcRequest {
 
     /// Executes the request, and returns the reply for the sender's [`call`].
     pub(super) async fn run(self, worker: &Rc<Worker>, connections: &Rc<Connections>) -> Vec<u8> {
-        let (waits, shared) = (&worker.node().wait_queues, &connections.shared);
+        let (wait_queues, shared) = (&worker.node().wait_queues, &connections.shared);
         match self {
-            RpcRequest::Wait { waiter_id, db, key, wanted, since } => {
-                wait_for_remote_client(Rc::clone(worker), waiter_id, db, key, wanted, since).await;
+            RpcRequest::Wait { waiter_id, db, key, condition, waiting_since } => {
+                wait_for_remote_client(Rc::clone(worker), waiter_id, db, key, condition, waiting_since).await;
             }
-            RpcRequest::CancelWait { waiter_id } => waits.cancel_remote(waiter_id),
+            RpcRequest::CancelWait { waiter_id } => wait_queues.cancel_remote(waiter_id),
             RpcRequest::Script(request) => return request.serve(worker.node(), &shared.scripts),
             RpcRequest::RefreshUsers => _ = refresh(worker, &shared.users).await,
             RpcRequest::GetUsers => {
@@ -247,9 +247,9 @@ impl RpcRequest {
                     .record()
                     .map_or_else(Vec::new, |copy| [HAS_COPY, copy.encoded()].concat());
             }
-            RpcRequest::RefreshReceipts { owner, receipts } => {
+            RpcRequest::RefreshReceipts { ledger_worker, receipts } => {
                 let mut reply = Vec::new();
-                if let Some(refreshed) = receipts.refresh_on(worker.node(), owner).await {
+                if let Some(refreshed) = receipts.refresh_on(worker.node(), ledger_worker).await {
                     refreshed.encode(&mut reply);
                 }
                 return reply;

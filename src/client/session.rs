@@ -19,13 +19,13 @@ use gyre_protocol::{
 };
 use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX};
 
-use crate::client::acknowledgements::Acknowledgements;
+use crate::client::acknowledgments::Acknowledgments;
 use crate::client::batch::CommandBatch;
 use crate::client::channels;
+use crate::client::collection_read::CollectionRead;
 use crate::client::commands::{Arguments, CommandContext, CommandResult, ImmediateContext};
 use crate::client::connections::Connections;
 use crate::client::fast_path::FastPathRequest;
-use crate::client::lookup::CollectionRead;
 use crate::client::notifications;
 use crate::client::pipeline::{Access, PendingCommand, Pipeline};
 use crate::client::registry::ClientEntry;
@@ -63,14 +63,14 @@ pub struct Session {
     /// Commands in flight, and unsent replies.
     pub pipeline: Pipeline,
     parser: Parser,
-    needed_bytes: usize,
+    missing_bytes: usize,
     /// The part of the node's memory budget that its buffered and queued requests hold.
     input_memory: Reservation,
     /// The length of the request at the front of the buffer, if it is already parsed but blocked.
     parsed_bytes: Option<usize>,
     /// A large request that has not started yet. It is split off the read buffer, so that its arguments can
     /// be shared without a copy.
-    long_request: Option<Bytes>,
+    large_request: Option<Bytes>,
     /// What the next request is waiting for, if anything.
     stall: Option<Stall>,
     /// Whether a command that changes its subscriptions is in flight. Until that completes, no other command
@@ -79,17 +79,17 @@ pub struct Session {
     /// The batch of collection writes that is being assembled.
     pub(super) batch: Option<CommandBatch>,
     /// The first sequence number and the size of each in-flight batch with more than one command.
-    pub(super) batches: Vec<(u32, u16)>,
+    pub(super) batches_in_flight: Vec<(u32, u16)>,
     /// Collection reads in flight, oldest first.
-    pub(super) lookups: VecDeque<CollectionRead>,
+    pub(super) collection_reads: VecDeque<CollectionRead>,
     /// The number of upcoming requests whose keys have been [prefetched](Session::prefetch_keys).
-    prefetched: usize,
+    prefetched_requests: usize,
     /// The queued commands and watched keys for the next EXEC.
     pub queue: MultiQueue,
     /// The state that the running EXEC has taken over; `None` if there was no MULTI.
-    pub executing: Option<(MultiState, MultiQueue)>,
+    pub running_exec: Option<(MultiState, MultiQueue)>,
     /// The replica acknowledgments of its writes, for WAIT.
-    pub acknowledgements: Acknowledgements,
+    pub acknowledgments: Acknowledgments,
     /// Shared with each command that [waits for a
     /// disconnect](super::connection::Connection::watch_for_disconnect).
     pub(super) disconnect_watchers: Rc<()>,
@@ -97,7 +97,7 @@ pub struct Session {
     input_ended: bool,
     /// Whether it accepts no further requests, for example after QUIT or a protocol error, or during
     /// shutdown.
-    ended: bool,
+    is_closing: bool,
 }
 
 /// The result of dispatching the request at the front of the buffer.
@@ -140,21 +140,21 @@ impl Session {
             connections,
             buffer: BytesMut::new(),
             parser: Parser::new(),
-            needed_bytes: 0,
+            missing_bytes: 0,
             parsed_bytes: None,
-            long_request: None,
+            large_request: None,
             stall: None,
             is_subscribing: false,
             batch: None,
-            batches: Vec::new(),
-            lookups: VecDeque::new(),
-            prefetched: 0,
+            batches_in_flight: Vec::new(),
+            collection_reads: VecDeque::new(),
+            prefetched_requests: 0,
             queue: MultiQueue::default(),
-            executing: None,
-            acknowledgements: Acknowledgements::default(),
+            running_exec: None,
+            acknowledgments: Acknowledgments::default(),
             disconnect_watchers: Rc::default(),
             input_ended: false,
-            ended: false,
+            is_closing: false,
         }
     }
 
@@ -184,7 +184,7 @@ impl Session {
         };
         let has_capacity =
             self.stall.is_none_or(|stall| keeps_reading(stall) && self.buffer.len() < buffer_bytes_max);
-        !self.ended && !self.input_ended && has_capacity
+        !self.is_closing && !self.input_ended && has_capacity
     }
 
     /// Whether at least `buffer_bytes_max` of requests are buffered, and none can start until the client
@@ -200,23 +200,23 @@ impl Session {
 
     /// Whether all commands have completed, and no more will start.
     pub fn is_finished(&self) -> bool {
-        (self.ended || self.input_ended && self.stall.is_none()) && self.pipeline.in_flight() == 0
+        (self.is_closing || self.input_ended && self.stall.is_none()) && self.pipeline.in_flight() == 0
     }
 
     /// Starts requests from the read buffer until no complete request is left, or the next one must wait.
-    pub fn pump(&mut self, tick: &mut Tick<'_>) {
+    pub fn process_requests(&mut self, tick: &mut Tick<'_>) {
         let has_capacity = tick.shell.outboxes.have_capacity(tick.now.mono, false);
         self.stall = (!has_capacity).then_some(Stall::PeerCapacity);
-        self.needed_bytes = 0;
+        self.missing_bytes = 0;
         let mut parser = std::mem::take(&mut self.parser);
         let mut buffer = std::mem::take(&mut self.buffer);
-        while !self.ended && self.stall.is_none() {
+        while !self.is_closing && self.stall.is_none() {
             if !self.pipeline.has_capacity() {
                 self.stall = Some(Stall::ReplyCapacity);
                 break;
             }
-            if let Some(request) = self.long_request.take() {
-                self.dispatch_long(request, &parser, tick);
+            if let Some(request) = self.large_request.take() {
+                self.dispatch_large(request, &parser, tick);
                 continue;
             }
             let parsed = match self.parsed_bytes.take() {
@@ -225,7 +225,7 @@ impl Session {
             };
             match parsed {
                 Ok(Parsed::Request { consumed }) if consumed >= LARGE_REQUEST_BYTES => {
-                    self.long_request = Some(buffer.split_to(consumed).freeze());
+                    self.large_request = Some(buffer.split_to(consumed).freeze());
                     if buffer.len() <= consumed {
                         // Copy the remainder, so that it does not keep the large request's allocation alive.
                         buffer = BytesMut::from(&buffer[..]);
@@ -243,11 +243,11 @@ impl Session {
                     }
                 },
                 Ok(Parsed::Empty { consumed }) => buffer.advance(consumed),
-                Ok(Parsed::Incomplete { missing_bytes: needed_bytes }) => {
-                    self.needed_bytes = needed_bytes;
+                Ok(Parsed::Incomplete { missing_bytes }) => {
+                    self.missing_bytes = missing_bytes;
                     break;
                 }
-                Err(error) => self.end_with_error(&error),
+                Err(error) => self.close_with_error(&error),
             }
         }
         self.parser = parser;
@@ -260,8 +260,8 @@ impl Session {
     /// the next ones usually are reads too. Their CPU cache misses then overlap. Prefetching an argument that
     /// is not a key, or a key of the wrong database, is harmless.
     fn prefetch_keys(&mut self, rest: &[u8], tick: &Tick<'_>) {
-        self.prefetched = self.prefetched.saturating_sub(1);
-        if self.prefetched > 0 || rest.is_empty() || !self.pipeline.is_reading() {
+        self.prefetched_requests = self.prefetched_requests.saturating_sub(1);
+        if self.prefetched_requests > 0 || rest.is_empty() || !self.pipeline.is_reading() {
             return;
         }
         let (mut parser, mut rest) = (Parser::new(), rest.get(..PREFETCH_BYTES_MAX).unwrap_or(rest));
@@ -270,14 +270,14 @@ impl Session {
             let Ok(Parsed::Request { consumed }) = parser.parse(rest, &Limits::DEFAULT) else { break };
             *hash = KeyRef::new(self.settings.db, parser.args(rest).arg(1)).hash64();
             rest = rest.get(consumed..).unwrap_or_default();
-            self.prefetched += 1;
+            self.prefetched_requests += 1;
         }
-        tick.node.store.prefetch(hashes.into_iter().take(self.prefetched));
+        tick.node.store.prefetch(hashes.into_iter().take(self.prefetched_requests));
     }
 
     /// Dispatches the large `request`, which `parser` has just parsed, if the queues to peers have capacity
     /// for it.
-    fn dispatch_long(&mut self, request: Bytes, parser: &Parser, tick: &mut Tick<'_>) {
+    fn dispatch_large(&mut self, request: Bytes, parser: &Parser, tick: &mut Tick<'_>) {
         if !tick.shell.outboxes.have_capacity(tick.now.mono, true) {
             self.stall = Some(Stall::PeerCapacity);
         } else {
@@ -287,7 +287,7 @@ impl Session {
             }
             tick.shell.outboxes.shared_buffers.register(Bytes::new());
         }
-        self.long_request = self.stall.map(|_| request);
+        self.large_request = self.stall.map(|_| request);
     }
 
     /// Sends the client an out-of-band push message. Does nothing in RESP2, which has no push messages.
@@ -304,8 +304,8 @@ impl Session {
     }
 
     /// Stops accepting requests. Commands in flight still complete.
-    pub fn end(&mut self) {
-        self.ended = true;
+    pub fn start_closing(&mut self) {
+        self.is_closing = true;
     }
 
     /// Records that the client has shut down its sending side.
@@ -313,8 +313,8 @@ impl Session {
         self.input_ended = true;
     }
 
-    fn end_with_error(&mut self, error: &ProtocolError) {
-        self.ended = true;
+    fn close_with_error(&mut self, error: &ProtocolError) {
+        self.is_closing = true;
         if *error == ProtocolError::Http {
             if self.connections.http_warning_limiter.borrow_mut().allow() {
                 tracing::warn!(client = %self.entry.address, "closing a client: {HTTP_WARNING}");
@@ -330,7 +330,7 @@ impl Session {
         let command = match table::resolve(args) {
             Ok(command) => command,
             Err(_) if is_http_keyword(args.arg(0)) => {
-                self.end_with_error(&ProtocolError::Http);
+                self.close_with_error(&ProtocolError::Http);
                 return Dispatch::Started;
             }
             Err(error) => return self.reject_request(&error),
@@ -361,9 +361,9 @@ impl Session {
         if self.settings.multi.is_some() && !command.bypasses_multi_queue() {
             return self.queue(command, args, tick);
         }
-        if !self.is_observed(command, tick)
-            && let Some(begin) = command.fast_path
-            && let Some(dispatch) = begin(FastPathRequest { session: self, command, args, tick })
+        if !self.is_tracked_or_notified(command, tick)
+            && let Some(fast_path) = command.fast_path
+            && let Some(dispatch) = fast_path(FastPathRequest { session: self, command, args, tick })
         {
             return dispatch;
         }
@@ -385,7 +385,7 @@ impl Session {
 
     /// Whether `command` must bypass the fast path, because client-side caching must track its read, or its
     /// write causes invalidations or keyspace notifications.
-    fn is_observed(&self, command: &Command, tick: &Tick<'_>) -> bool {
+    fn is_tracked_or_notified(&self, command: &Command, tick: &Tick<'_>) -> bool {
         let (is_tracked, is_notified) =
             (tick.node.are_keys_tracked(), tick.config.notify_keyspace_events.is_enabled());
         is_tracked && self.settings.tracking.is_some()
@@ -414,7 +414,7 @@ impl Session {
 
     fn reject_request(&mut self, error: &Reply) -> Dispatch {
         if let Reply::Error(text) = error {
-            self.settings.abort(text);
+            self.settings.abort_multi(text);
             self.connections.shared.metrics.count_error(text);
         }
         let resp = self.settings.resp;
@@ -438,7 +438,7 @@ impl Session {
             && !(command.name.starts_with("client") || command.name == "multi")
         {
             // `CLIENT CACHING` applies only to the next command, which is this one.
-            tracking.caching = None;
+            tracking.caching_override = None;
         }
         let (was_subscriber, earlier_user) = (self.settings.is_subscriber(), self.settings.user.id);
         let mut cx = ImmediateContext {
@@ -457,10 +457,10 @@ impl Session {
         if self.settings.multi.is_none_or(|multi| multi.count == 0) {
             self.queue.commands.clear();
         }
-        self.queue.watched.truncate(self.settings.watched);
+        self.queue.watched.truncate(self.settings.watched_count);
         self.entry.publish_settings(&self.settings);
         self.mark_command_started(command, tick);
-        self.record(command, tick.now.mono.0, tick);
+        self.record_metrics(command, tick.now.mono.0, tick);
         if let Reply::Error(text) = &reply {
             self.count_failure(command, text);
         }
@@ -473,7 +473,7 @@ impl Session {
             ReplyMode::Skip => self.settings.reply_mode = ReplyMode::On,
             ReplyMode::Off | ReplyMode::SkipNext => {}
         }
-        self.ended |= self.settings.close_after_reply
+        self.is_closing |= self.settings.close_after_reply
             || self.settings.user.id != earlier_user && !self.may_keep_subscriptions();
         Dispatch::Started
     }
@@ -486,7 +486,7 @@ impl Session {
         tick: &Tick<'_>,
     ) -> Dispatch {
         self.mark_command_started(command, tick);
-        self.record(command, tick.now.mono.0, tick);
+        self.record_metrics(command, tick.now.mono.0, tick);
         let resp = self.settings.resp;
         if !self.settings.take_reply_suppression() {
             self.pipeline.write_immediate(|out| reply.write(&mut Writer::new(out, resp)));
@@ -511,12 +511,13 @@ impl Session {
             self.pipeline.force_reply();
         }
         if command.name == "exec" {
-            self.executing = self.settings.multi.take().map(|multi| (multi, std::mem::take(&mut self.queue)));
+            self.running_exec =
+                self.settings.multi.take().map(|multi| (multi, std::mem::take(&mut self.queue)));
         }
         let (arguments, resp) = (args.to_owned(), self.settings.resp);
         let is_multi_key_write = transaction_request::is_multi_key_write(command, args);
         let is_notified = tick.config.notify_keyspace_events.is_enabled() && command.flags.contains("write");
-        let written = is_notified.then(|| notifications::written(command, args, self.settings.db));
+        let written_keys = is_notified.then(|| notifications::written_keys(command, args, self.settings.db));
         let is_cached =
             self.settings.tracking.as_mut().is_some_and(|tracking| tracking.caches_reply(command, sequence));
         let (worker, connections) = (Rc::clone(tick.worker), Rc::clone(&self.connections));
@@ -525,13 +526,15 @@ impl Session {
         tokio::task::spawn_local(async move {
             let _permit = permit;
             if is_multi_key_write {
-                let txn = Rc::new(TransactionRequest::of(&cx, resp, arguments));
+                let txn = Rc::new(TransactionRequest::for_command(&cx, resp, arguments));
                 let reply = Box::pin(txn.submit(&cx)).await;
                 return cx.complete(sequence, &reply, txn.commands.first().unwrap_or(&Arguments::default()));
             }
             let running = async { run(&cx, &arguments).await.unwrap_or_else(Reply::from) };
-            let reply = match written {
-                Some(written) => Box::pin(notifications::observe(&cx, written, running)).await,
+            let reply = match written_keys {
+                Some(written_keys) => {
+                    Box::pin(notifications::run_and_notify(&cx, written_keys, running)).await
+                }
                 None => running.await,
             };
             cx.complete(sequence, &reply, &arguments);
@@ -545,19 +548,19 @@ impl Session {
         command: &'static Command,
         key_hash: u64,
         access: Access,
-        render: ReplyShape,
+        shape: ReplyShape,
         tick: &mut Tick<'_>,
     ) -> u32 {
         self.mark_command_started(command, tick);
-        let silent = self.settings.take_reply_suppression();
+        let is_suppressed = self.settings.take_reply_suppression();
         self.pipeline.begin(PendingCommand {
             key_hash,
             access,
             resp: self.settings.resp,
-            render,
+            shape,
             command,
             started_us: tick.now.mono.0,
-            silent,
+            is_suppressed,
         })
     }
 

@@ -87,11 +87,11 @@ pub struct SessionSettings {
     /// The numbers of channels, patterns and shard channels that it subscribes to.
     pub subscriptions: ByKind<usize>,
     /// `MONITOR`: the ID with which it polls the nodes.
-    pub monitor: Option<u64>,
+    pub monitor_id: Option<u64>,
     /// Set between MULTI and EXEC.
     pub multi: Option<MultiState>,
     /// The number of keys that it watches.
-    pub watched: usize,
+    pub watched_count: usize,
     /// Whether to close the connection after the current reply, as for QUIT.
     pub close_after_reply: bool,
 }
@@ -116,9 +116,9 @@ impl SessionSettings {
             no_touch: false,
             tracking: None,
             subscriptions: ByKind::default(),
-            monitor: None,
+            monitor_id: None,
             multi: None,
-            watched: 0,
+            watched_count: 0,
             close_after_reply: false,
         }
     }
@@ -136,9 +136,9 @@ impl SessionSettings {
     }
 
     /// Aborts the open MULTI block, if any, because a command was rejected with the error `text`.
-    pub fn abort(&mut self, text: &str) {
+    pub fn abort_multi(&mut self, text: &str) {
         if text.starts_with(EXEC_ABORT_PREFIX) {
-            (self.multi, self.watched) = (None, 0);
+            (self.multi, self.watched_count) = (None, 0);
         } else if let Some(multi) = &mut self.multi {
             multi.is_aborted = true;
         }
@@ -146,7 +146,7 @@ impl SessionSettings {
 
     /// Whether the client receives messages without sending requests, as a subscriber or a monitor.
     pub fn is_subscriber_or_monitor(&self) -> bool {
-        self.is_subscriber() || self.monitor.is_some()
+        self.is_subscriber() || self.monitor_id.is_some()
     }
 
     /// Whether the connection has subscribed to anything.

@@ -27,14 +27,14 @@ pub struct SharedState {
     pub clients: ClientRegistry,
     pub users: Users,
     /// The number of clients that are waiting in a blocking command.
-    pub blocked: AtomicUsize,
+    pub blocked_clients: AtomicUsize,
     /// The HTTP connections, which have a limit of their own.
-    pub http: ClientPermits,
+    pub http_permits: ClientPermits,
     /// Bounds the memory that scripts, transactions, large replies and HTTP uploads hold together.
     pub request_memory: Arc<MemoryBudget>,
     pub metrics: Metrics,
     pub slowlog: SlowLog,
-    pub meter: RateMeter,
+    pub rate_meter: RateMeter,
     pub monitors: Monitors,
     /// The keys that SCAN has read ahead.
     pub scan_read_ahead: ReadAheadCache,
@@ -48,7 +48,7 @@ pub struct SharedState {
     pub delivery_queues: DeliveryQueues,
     pub scripts: Scripts,
     /// The index of the worker that runs each active transaction group.
-    pub groups: Mutex<HashMap<GroupKey, usize>>,
+    pub group_workers: Mutex<HashMap<GroupKey, usize>>,
 }
 
 /// Counts one client as blocked until it is dropped, when the command completes or the client disconnects.
@@ -67,12 +67,12 @@ impl SharedState {
         SharedState {
             clients: ClientRegistry::default(),
             users: Users::default(),
-            http: ClientPermits::default(),
-            blocked: AtomicUsize::new(0),
+            http_permits: ClientPermits::default(),
+            blocked_clients: AtomicUsize::new(0),
             request_memory: MemoryBudget::new(request_bytes_max),
             metrics: Metrics::new(workers),
             slowlog: SlowLog::default(),
-            meter: RateMeter::default(),
+            rate_meter: RateMeter::default(),
             monitors: Monitors::default(),
             scan_read_ahead: ReadAheadCache::default(),
             tracking_table: Mutex::default(),
@@ -80,13 +80,13 @@ impl SharedState {
             channels: Mutex::default(),
             delivery_queues: DeliveryQueues::new(workers),
             scripts: Scripts::default(),
-            groups: Mutex::default(),
+            group_workers: Mutex::default(),
         }
     }
 
     /// Counts one more blocked client.
-    pub fn block(&self) -> BlockedClientGuard<'_> {
-        self.blocked.fetch_add(1, Ordering::Relaxed);
-        BlockedClientGuard(&self.blocked)
+    pub fn count_blocked_client(&self) -> BlockedClientGuard<'_> {
+        self.blocked_clients.fetch_add(1, Ordering::Relaxed);
+        BlockedClientGuard(&self.blocked_clients)
     }
 }

@@ -57,7 +57,7 @@ impl SlowLog {
         address: SocketAddr,
         client_name: &[u8],
     ) {
-        let arguments = shorten(arguments);
+        let arguments = shorten_arguments(arguments);
         let mut entries = self.entries.lock();
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let client_name = client_name.to_vec();
@@ -82,11 +82,11 @@ impl SlowLog {
 }
 
 /// The arguments as Redis logs them: `... (3 more arguments)`, `... (7 more bytes)`, and no passwords.
-pub fn shorten<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
+pub fn shorten_arguments<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
     let count = arguments.len();
     let retained: Vec<&[u8]> =
         arguments.take(if count > ARGUMENTS_MAX { ARGUMENTS_MAX - 1 } else { count }).collect();
-    let logged = retained.iter().enumerate().map(|(at, argument)| match is_password(&retained, at) {
+    let logged = retained.iter().enumerate().map(|(index, argument)| match is_password(&retained, index) {
         true => REDACTED.to_vec(),
         false => truncate(argument),
     });
@@ -96,17 +96,17 @@ pub fn shorten<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Ve
 }
 
 /// Whether the argument at `index` is a credential in AUTH, `HELLO … AUTH`, `CONFIG SET` or `ACL SETUSER`.
-fn is_password(arguments: &[&[u8]], at: usize) -> bool {
-    let is = |at: usize, name: &str| arguments.get(at).is_some_and(|argument| is(argument, name));
-    let follows = |names: &[&str]| at > 0 && names.iter().any(|name| is(at - 1, name));
+fn is_password(arguments: &[&[u8]], index: usize) -> bool {
+    let is = |index: usize, name: &str| arguments.get(index).is_some_and(|argument| is(argument, name));
+    let follows = |names: &[&str]| index > 0 && names.iter().any(|name| is(index - 1, name));
     if is(0, "hello") {
-        return follows(&["auth"]) || at > 1 && is(at - 2, "auth");
+        return follows(&["auth"]) || index > 1 && is(index - 2, "auth");
     }
     if is(0, "acl") {
-        return is(1, "setuser") && at > 1;
+        return is(1, "setuser") && index > 1;
     }
-    let is_set = is(0, "config") && is(1, "set") && at % 2 == 1;
-    is(0, "auth") && at > 0
+    let is_set = is(0, "config") && is(1, "set") && index % 2 == 1;
+    is(0, "auth") && index > 0
         || is_set && follows(&["requirepass", "cluster-secret", "cluster-secret-secondary", "masterauth"])
 }
 
@@ -133,7 +133,7 @@ mod tests {
     }
 
     fn logged(arguments: &[&str]) -> String {
-        let args = shorten(arguments.iter().map(|arg| arg.as_bytes()));
+        let args = shorten_arguments(arguments.iter().map(|arg| arg.as_bytes()));
         args.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect::<Vec<_>>().join(" ")
     }
 
@@ -162,16 +162,16 @@ mod tests {
     #[test]
     fn long_arguments_and_long_lists_are_truncated_as_in_redis() {
         let long = vec![b'x'; 130];
-        let args = shorten([&b"set"[..], b"k", &long].into_iter());
+        let args = shorten_arguments([&b"set"[..], b"k", &long].into_iter());
         assert_eq!(args[2], [&[b'x'; 128][..], b"... (2 more bytes)"].concat());
         let exact = vec![b'x'; 128];
-        assert_eq!(shorten([&exact[..]].into_iter())[0], exact);
+        assert_eq!(shorten_arguments([&exact[..]].into_iter())[0], exact);
 
         let many = vec![&b"k"[..]; 33];
-        let args = shorten(many.iter().copied());
+        let args = shorten_arguments(many.iter().copied());
         assert_eq!(args.len(), 32);
         assert_eq!(args[31], b"... (2 more arguments)");
-        assert_eq!(shorten(many.iter().take(32).copied()).len(), 32);
+        assert_eq!(shorten_arguments(many.iter().take(32).copied()).len(), 32);
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use gyre_cluster::tracking::{Invalidation, TrackingClientId, TrackingTable};
+use gyre_cluster::tracking::{ClientId, Invalidation, TrackingTable};
 use gyre_protocol::{Reply, Resp, Writer};
 use tokio::sync::{mpsc, watch};
 
@@ -30,9 +30,9 @@ pub struct ClientTracking {
     /// `REDIRECT`: another connection on this node receives the invalidations.
     pub redirect: Option<Redirect>,
     /// `CLIENT CACHING`: whether the next command's reply is cached.
-    pub caching: Option<bool>,
+    pub caching_override: Option<bool>,
     /// The sequence number of the last command whose reply the client caches.
-    pub last_cached: Option<u32>,
+    pub last_cached_sequence: Option<u32>,
     /// Held only for its reference count, which
     /// [`Node::are_keys_tracked`](crate::worker::node::Node::are_keys_tracked) reads.
     pub _tracker_ref: Arc<()>,
@@ -44,7 +44,7 @@ pub struct Redirect {
     /// The target's client ID.
     pub client: u64,
     /// The target's connection.
-    pub handle: TrackingClientId,
+    pub handle: ClientId,
     /// The target has disconnected, so invalidations are dropped.
     pub is_broken: bool,
 }
@@ -64,7 +64,7 @@ pub enum TrackingMode {
 impl ClientTracking {
     /// Whether the client caches what the next command reads. Consumes a pending `CLIENT CACHING`.
     pub fn is_next_cached(&mut self) -> bool {
-        self.caching.take().unwrap_or(self.mode != TrackingMode::OptIn)
+        self.caching_override.take().unwrap_or(self.mode != TrackingMode::OptIn)
     }
 
     /// Whether the client caches what `command` reads, either itself or through the commands that it runs. If
@@ -74,7 +74,7 @@ impl ClientTracking {
             || matches!(command.name, "exec" | "eval" | "evalsha" | "fcall");
         let is_cached = self.is_next_cached() && reads;
         if is_cached {
-            self.last_cached = Some(sequence);
+            self.last_cached_sequence = Some(sequence);
         }
         is_cached
     }
@@ -87,29 +87,29 @@ impl ClientTracking {
 
 /// Packs a worker index, a connection index and a client ID into a handle that identifies the connection on
 /// this node.
-pub fn client_handle(worker: usize, index: u32, client: u64) -> TrackingClientId {
-    TrackingClientId((worker as u128) << 96 | u128::from(index) << 64 | u128::from(client))
+pub fn client_handle(worker: usize, index: u32, client: u64) -> ClientId {
+    ClientId((worker as u128) << 96 | u128::from(index) << 64 | u128::from(client))
 }
 
 /// The worker index, connection index and client ID in `handle`.
 #[expect(clippy::cast_possible_truncation, reason = "each part was packed from a value of this width")]
-pub fn unpack_handle(TrackingClientId(handle): TrackingClientId) -> (usize, u32, u64) {
+pub fn unpack_handle(ClientId(handle): ClientId) -> (usize, u32, u64) {
     ((handle >> 96) as usize, (handle >> 64) as u32, handle as u64)
 }
 
 /// The RESP3 push message for `invalidations`. If one of them has no key, the message invalidates the whole
 /// cache.
-pub fn invalidation(keys: &[Invalidation]) -> Reply {
+pub fn invalidation_push(invalidations: &[Invalidation]) -> Reply {
     let mut names: Option<Vec<Reply>> =
-        keys.iter().map(|entry| entry.key.as_deref().map(Reply::bulk)).collect();
+        invalidations.iter().map(|entry| entry.key.as_deref().map(Reply::bulk)).collect();
     // Invalidations do not name a database.
     names.iter_mut().for_each(Vec::dedup);
     Reply::Push(vec![Reply::bulk("invalidate"), names.map_or(Reply::Null, Reply::Array)])
 }
 
 /// The RESP2 form of [`invalidation_push`]: a pub/sub message on [`CHANNEL`].
-pub fn invalidation_message(keys: &[Invalidation]) -> Reply {
-    let Reply::Push(mut parts) = invalidation(keys) else { return Reply::Null };
+pub fn invalidation_message(invalidations: &[Invalidation]) -> Reply {
+    let Reply::Push(mut parts) = invalidation_push(invalidations) else { return Reply::Null };
     Reply::Array([Reply::bulk("message"), Reply::bulk(CHANNEL)].into_iter().chain(parts.pop()).collect())
 }
 
@@ -122,11 +122,12 @@ impl Session {
     /// Sends `invalidations` to the client at once. If a cacheable reply is still pending, it may contain a
     /// stale value, so they are sent again after that reply.
     pub fn send_invalidations(&mut self, invalidations: &[Invalidation]) {
-        let push = invalidation(invalidations);
+        let push = invalidation_push(invalidations);
         self.send_push(&push);
-        let last_cached = self.settings.tracking.as_ref().and_then(|tracking| tracking.last_cached);
+        let last_cached_sequence =
+            self.settings.tracking.as_ref().and_then(|tracking| tracking.last_cached_sequence);
         if self.settings.resp == Resp::Three
-            && last_cached.is_some_and(|last| self.pipeline.is_reply_pending(last))
+            && last_cached_sequence.is_some_and(|last| self.pipeline.is_reply_pending(last))
         {
             self.pipeline.write_immediate(|out| push.write(&mut Writer::new(out, Resp::Three)));
         }
@@ -136,7 +137,7 @@ impl Session {
     pub fn send_redirected_invalidations(&mut self, invalidations: &[Invalidation]) {
         let resp = self.settings.resp;
         if resp == Resp::Three {
-            self.send_push(&invalidation(invalidations));
+            self.send_push(&invalidation_push(invalidations));
         } else if self.settings.is_subscriber() {
             let message = invalidation_message(invalidations);
             self.pipeline.write_push(|out| message.write(&mut Writer::new(out, resp)));
@@ -160,7 +161,7 @@ pub struct InvalidationBarrier(Option<watch::Receiver<()>>);
 
 impl InvalidationBarrier {
     /// Waits until the invalidations have been sent to all clients that can receive them.
-    pub async fn sent(self) {
+    pub async fn wait_until_sent(self) {
         if let Some(mut done) = self.0 {
             // No value is ever sent: this returns when the sender is dropped.
             let _ = done.changed().await;
@@ -184,7 +185,7 @@ pub fn invalidate(
             (Rc::clone(worker), std::mem::replace(&mut *last, InvalidationBarrier(Some(done))));
         tokio::task::spawn_local(async move {
             send(&worker, invalidations, changed_by).await;
-            earlier.sent().await;
+            earlier.wait_until_sent().await;
             drop(in_flight);
         });
     }
@@ -218,10 +219,15 @@ async fn send(worker: &Rc<Worker>, mut invalidations: Vec<Invalidation>, changed
 
 /// Sends one client's `invalidations` to its redirect `target`. If `target` has disconnected, notifies that
 /// client.
-fn redirect(worker: &Rc<Worker>, target: TrackingClientId, keys: Vec<Invalidation>, guard: mpsc::Sender<()>) {
+fn redirect(
+    worker: &Rc<Worker>,
+    target: ClientId,
+    invalidations: Vec<Invalidation>,
+    guard: mpsc::Sender<()>,
+) {
     worker.node().on_worker(unpack_handle(target).0, move |worker| {
-        let is_connected = worker.clients().invalidate_redirected(worker, target, &keys);
-        if let (false, Some(first)) = (is_connected, keys.first()) {
+        let is_connected = worker.clients().invalidate_redirected(worker, target, &invalidations);
+        if let (false, Some(first)) = (is_connected, invalidations.first()) {
             let handle = first.client;
             worker.node().on_worker(unpack_handle(handle).0, move |worker| {
                 worker.clients().redirect_broken(worker, handle);

@@ -77,7 +77,7 @@ pub struct Transaction {
     slice_started: Cell<Instant>,
     messages: RefCell<Vec<PendingMessage>>,
     /// Collects the keys changed by the request that is currently running, if that request tracks them.
-    changed: RefCell<Option<ChangedKeys>>,
+    changed_keys: RefCell<Option<ChangedKeys>>,
 }
 
 /// A pub/sub message that is published after the commit.
@@ -101,7 +101,7 @@ impl Transaction {
             footprint: Footprint::default(),
             slice_started: Cell::new(Instant::now()),
             messages: RefCell::default(),
-            changed: RefCell::default(),
+            changed_keys: RefCell::default(),
         }
     }
 
@@ -126,7 +126,7 @@ impl Transaction {
 
     /// Adds `keys` to the read set concurrently. If they were read one at a time, each would wait separately
     /// for memory, the disk or another node.
-    pub async fn read_all(
+    pub async fn read_many(
         &self,
         cx: &CommandContext,
         keys: impl Iterator<Item = KeyRef<'_>>,
@@ -241,8 +241,8 @@ impl Transaction {
 
     /// Records that the running request has changed `key`.
     pub fn record_changed_key(&self, key: KeyRef<'_>) {
-        if let Some(changed) = &*self.changed.borrow() {
-            changed.borrow_mut().insert((key.db, key.key.to_vec()));
+        if let Some(changed_keys) = &*self.changed_keys.borrow() {
+            changed_keys.borrow_mut().insert((key.db, key.key.to_vec()));
         }
     }
 
@@ -254,7 +254,7 @@ impl Transaction {
 
     /// Marks the running script as killed. The attempt is discarded, and the other requests in its group run
     /// again.
-    pub fn kill(&self) {
+    pub fn mark_killed(&self) {
         self.is_killed.set(true);
     }
 
@@ -272,7 +272,7 @@ impl Transaction {
 }
 
 /// The requests that are queued for the next commit of each active [group](GroupKey).
-pub type Groups = RefCell<HashMap<GroupKey, Vec<GroupMember>>>;
+pub type TransactionGroups = RefCell<HashMap<GroupKey, Vec<GroupMember>>>;
 
 /// Identifies the requests that commit together: their consistency levels, and the hash of their first key.
 /// The hash is `None` for contended requests, which share one group.
@@ -286,7 +286,7 @@ pub struct GroupMember {
     /// The reply of a request whose script was killed. Such a request does not run again.
     killed_reply: Option<Reply>,
     /// The memory of its arguments, which counts against the budget while the request is queued.
-    queued: Cell<Footprint>,
+    queued_memory: Cell<Footprint>,
 }
 
 /// Runs `request` on this node, and returns its reply once its writes are committed.
@@ -295,13 +295,13 @@ pub struct GroupMember {
 /// write set, and commit together. A busy queue therefore costs one round trip per group, not per request.
 /// Requests that have different first keys but have conflicted are grouped in the same way.
 pub async fn run(cx: &CommandContext, request: &Rc<TransactionRequest>) -> Reply {
-    let (groups, member) = (&cx.connections().groups, GroupMember::new(cx, request));
+    let (groups, member) = (&cx.connections().transaction_groups, GroupMember::new(cx, request));
     let group_key = request.first_key().map(|key| key.hash64()).filter(|_| !request.is_contended);
     if group_key.is_none() && !request.is_contended {
         return run_as_group(&mut vec![member], |_| ()).await.pop().unwrap_or(Reply::Null);
     }
     let (group_key, own_worker) = ((request.levels, group_key), cx.worker().index);
-    let worker = *cx.shared().groups.lock().entry(group_key).or_insert(own_worker);
+    let worker = *cx.shared().group_workers.lock().entry(group_key).or_insert(own_worker);
     if worker != own_worker
         && let Some(reply) = request.run_on_worker(cx, worker).await
     {
@@ -310,11 +310,15 @@ pub async fn run(cx: &CommandContext, request: &Rc<TransactionRequest>) -> Reply
     let (reply_sender, reply) = oneshot::channel();
     let is_running = groups.borrow().contains_key(&group_key);
     if is_running {
-        let queued = Footprint::default();
-        if let Err(error) = queued.add_value(cx, request.memory_bytes()) {
+        let queued_memory = Footprint::default();
+        if let Err(error) = queued_memory.add_value(cx, request.memory_bytes()) {
             return error.into();
         }
-        let member = GroupMember { reply_sender: Some(reply_sender), queued: Cell::new(queued), ..member };
+        let member = GroupMember {
+            reply_sender: Some(reply_sender),
+            queued_memory: Cell::new(queued_memory),
+            ..member
+        };
         groups.borrow_mut().entry(group_key).or_default().push(member);
         return reply.await.unwrap_or(Reply::Null);
     }
@@ -325,7 +329,7 @@ pub async fn run(cx: &CommandContext, request: &Rc<TransactionRequest>) -> Reply
         tokio::task::spawn_local(async move {
             let mut next = Some(next);
             while let Some(members) = next {
-                run_group(&cx.connections().groups, group_key, members).await;
+                run_group(&cx.connections().transaction_groups, group_key, members).await;
                 next = next_group(&cx, group_key);
             }
         });
@@ -335,11 +339,11 @@ pub async fn run(cx: &CommandContext, request: &Rc<TransactionRequest>) -> Reply
 
 /// Takes the requests that are queued for the group's next commit. If there are none, removes the group.
 fn next_group(cx: &CommandContext, group_key: GroupKey) -> Option<Vec<GroupMember>> {
-    let mut groups = cx.connections().groups.borrow_mut();
+    let mut groups = cx.connections().transaction_groups.borrow_mut();
     let next = std::mem::take(groups.get_mut(&group_key)?);
     if next.is_empty() {
         groups.remove(&group_key);
-        let mut workers = cx.shared().groups.lock();
+        let mut workers = cx.shared().group_workers.lock();
         if workers.get(&group_key) == Some(&cx.worker().index) {
             workers.remove(&group_key);
         }
@@ -349,7 +353,7 @@ fn next_group(cx: &CommandContext, group_key: GroupKey) -> Option<Vec<GroupMembe
 
 /// Runs `members`, and the requests that join meanwhile, and sends each its reply. If the first member has no
 /// reply channel, its reply is returned instead.
-async fn run_group(groups: &Groups, group_key: GroupKey, mut members: Vec<GroupMember>) -> Reply {
+async fn run_group(groups: &TransactionGroups, group_key: GroupKey, mut members: Vec<GroupMember>) -> Reply {
     let replies = run_as_group(&mut members, |members| {
         if members.len() < GROUP_SIZE_MAX
             && let Some(waiting) = groups.borrow_mut().get_mut(&group_key)
@@ -358,15 +362,15 @@ async fn run_group(groups: &Groups, group_key: GroupKey, mut members: Vec<GroupM
         }
     });
     let mut replies = replies.await.into_iter();
-    let own_reply = replies.next().unwrap_or(Reply::Null);
+    let first_reply = replies.next().unwrap_or(Reply::Null);
     let mut members = members.into_iter();
     if let Some(reply_sender) = members.next().and_then(|member| member.reply_sender) {
-        let _ = reply_sender.send(own_reply);
+        let _ = reply_sender.send(first_reply);
         members.zip(replies).for_each(|(member, reply)| member.send_reply(reply));
         return Reply::Null;
     }
     members.zip(replies).for_each(|(member, reply)| member.send_reply(reply));
-    own_reply
+    first_reply
 }
 
 impl GroupMember {
@@ -376,16 +380,16 @@ impl GroupMember {
             request: Rc::clone(request),
             reply_sender: None,
             killed_reply: None,
-            queued: Cell::default(),
+            queued_memory: Cell::default(),
         }
     }
 
     async fn run(&self, transaction: &Rc<Transaction>) -> Reply {
-        drop(self.queued.take());
+        drop(self.queued_memory.take());
         // Discard the changed keys of an earlier attempt.
-        transaction
-            .changed
-            .replace(self.request.changed.clone().inspect(|changed| changed.borrow_mut().clear()));
+        transaction.changed_keys.replace(
+            self.request.changed_keys.clone().inspect(|changed_keys| changed_keys.borrow_mut().clear()),
+        );
         match &self.killed_reply {
             Some(reply) => reply.clone(),
             None => {
@@ -414,16 +418,19 @@ impl GroupMember {
 
 /// Runs all `members` as one transaction, including those that `add_members` appends while they run. Returns
 /// the reply of each.
-async fn run_as_group(members: &mut Vec<GroupMember>, join: impl Fn(&mut Vec<GroupMember>)) -> Vec<Reply> {
+async fn run_as_group(
+    members: &mut Vec<GroupMember>,
+    add_members: impl Fn(&mut Vec<GroupMember>),
+) -> Vec<Reply> {
     let Some(cx) = members.first().map(|first| first.cx.copy()) else { return Vec::new() };
-    let (started_at, mut locked_by, mut reads_at_client_level) = (cx.worker().now().mono, None, false);
-    let mut written: Vec<KeyBuf> = Vec::new();
+    let (started_at, mut retry_id, mut reads_at_client_level) = (cx.worker().now().mono, None, false);
+    let mut written_keys: Vec<KeyBuf> = Vec::new();
     for attempt in 1.. {
         let transaction = Rc::new(Transaction::new(cx.now(), reads_at_client_level, attempt));
         if reads_at_client_level {
             // The retry most likely needs the same keys. A read failure is stored in the transaction, and
             // handled below.
-            let _ = transaction.read_all(&cx, written.iter().map(KeyBuf::key)).await;
+            let _ = transaction.read_many(&cx, written_keys.iter().map(KeyBuf::key)).await;
         }
         let mut replies = Vec::new();
         while let Some(member) = members.get(replies.len()) {
@@ -432,7 +439,7 @@ async fn run_as_group(members: &mut Vec<GroupMember>, join: impl Fn(&mut Vec<Gro
                 break;
             }
             if replies.len() == members.len() {
-                join(members);
+                add_members(members);
             }
         }
         if transaction.is_killed.get() {
@@ -445,22 +452,22 @@ async fn run_as_group(members: &mut Vec<GroupMember>, join: impl Fn(&mut Vec<Gro
         {
             // Free this memory first, because the members need it to run individually.
             drop((transaction, replies));
-            release_locks(&cx, locked_by).await;
+            release_locks(&cx, retry_id).await;
             return run_individually(members, error.into()).await;
         }
         if transaction.needs_fresh_retry.get() {
             // Fresh reads wait for other transactions, which may need these locks.
-            release_locks(&cx, locked_by.take()).await;
+            release_locks(&cx, retry_id.take()).await;
             reads_at_client_level = true;
             continue;
         }
         let write_set = transaction.write_set.take();
-        written = write_set.written().map(|(key, ..)| key.clone()).collect();
-        let (outcome, receipt) = commit(&cx, write_set, reads_at_client_level, locked_by).await;
+        written_keys = write_set.written().map(|(key, ..)| key.clone()).collect();
+        let (outcome, receipt) = commit(&cx, write_set, reads_at_client_level, retry_id).await;
         members.iter().for_each(|member| member.cx.add_receipts(receipt));
         match outcome {
             Outcome::Committed => {
-                if written.iter().any(|key| is_users_key(key.key().db, key.key().key)) {
+                if written_keys.iter().any(|key| is_users_key(key.key().db, key.key().key)) {
                     rpc::refresh_users_on_all_nodes(&cx).await;
                 }
                 for PendingMessage { kind, channel, message } in transaction.messages.take() {
@@ -469,13 +476,13 @@ async fn run_as_group(members: &mut Vec<GroupMember>, join: impl Fn(&mut Vec<Gro
                 }
                 return replies;
             }
-            Outcome::Stale { retry_id: holder, is_behind } => {
-                (locked_by, reads_at_client_level) = (Some(holder), is_behind);
+            Outcome::Stale { retry_id: next_retry_id, is_behind } => {
+                (retry_id, reads_at_client_level) = (Some(next_retry_id), is_behind);
                 if attempt == UNGROUPED_ATTEMPTS && members.iter().all(|member| !member.request.is_contended)
                 {
                     drop((transaction, replies));
-                    release_locks(&cx, locked_by).await;
-                    return join_all(members.iter().map(|member| member.run_contended(&written))).await;
+                    release_locks(&cx, retry_id).await;
+                    return join_all(members.iter().map(|member| member.run_contended(&written_keys))).await;
                 }
             }
             Outcome::Failed(failure @ (Failure::Timeout { .. } | Failure::Overloaded)) => {
@@ -491,15 +498,15 @@ async fn run_as_group(members: &mut Vec<GroupMember>, join: impl Fn(&mut Vec<Gro
             break;
         }
     }
-    release_locks(&cx, locked_by).await;
+    release_locks(&cx, retry_id).await;
     vec![TOO_MANY_CONFLICTS.into(); members.len()]
 }
 
 /// Runs each of `members` alone, after the group has failed without effect. The cause may concern only one
 /// member. If the group has only one member, it receives `error_reply`.
-async fn run_individually(members: &[GroupMember], failure: Reply) -> Vec<Reply> {
+async fn run_individually(members: &[GroupMember], error_reply: Reply) -> Vec<Reply> {
     if members.len() == 1 {
-        return vec![failure];
+        return vec![error_reply];
     }
     let mut replies = Vec::new();
     for member in members {
@@ -521,24 +528,24 @@ async fn commit(
     cx: &CommandContext,
     write_set: WriteSet,
     reads_at_client_level: bool,
-    locked_by: Option<RequestId>,
+    retry_id: Option<RequestId>,
 ) -> (Outcome, Option<Receipt>) {
     let parts = write_set.into_parts();
-    if parts.is_empty() && locked_by.is_none() {
+    if parts.is_empty() && retry_id.is_none() {
         return (Outcome::Committed, None);
     }
     let levels = cx.levels();
     cx.worker()
         .execute(|core, shell, now, tag| {
-            core.commit(shell, now, tag, parts, levels, reads_at_client_level, locked_by);
+            core.commit(shell, now, tag, parts, levels, reads_at_client_level, retry_id);
         })
         .with_receipt()
         .await
 }
 
 /// Releases the locks that an earlier attempt has left reserved under `retry_id`.
-async fn release_locks(cx: &CommandContext, locked_by: Option<RequestId>) {
-    if locked_by.is_some() {
-        commit(cx, WriteSet::default(), true, locked_by).await;
+async fn release_locks(cx: &CommandContext, retry_id: Option<RequestId>) {
+    if retry_id.is_some() {
+        commit(cx, WriteSet::default(), true, retry_id).await;
     }
 }

@@ -18,8 +18,8 @@ use gyre_protocol::{Args, Limits, Parsed, Parser, Reply, Resp, Writer, integer};
 use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
 use tokio::sync::oneshot;
 
-use crate::client::access::users_unknown_reason;
-use crate::client::acknowledgements::Acknowledgements;
+use crate::client::access::users_not_loaded_reason;
+use crate::client::acknowledgments::Acknowledgments;
 use crate::client::acl::refresh::refresh;
 use crate::client::acl::{CommandOrigin, Denied, UserId};
 use crate::client::commands::{Arguments, CommandContext, CommandError};
@@ -64,7 +64,7 @@ pub struct TransactionRequest {
     pub commands: Vec<Arguments>,
     /// Collects the changed keys if clients of the receiving node use client-side caching. They get their
     /// invalidations before the reply is sent, wherever the transaction has run.
-    pub changed: Option<ChangedKeys>,
+    pub changed_keys: Option<ChangedKeys>,
 }
 
 /// The keys that a transaction has changed, each with its database.
@@ -87,7 +87,7 @@ pub struct WatchedKey {
     digest: u64,
     /// Any newer row counts as a change, even if the digest is the same, as when an element was added and
     /// removed again.
-    newest: Hlc,
+    newest_hlc: Hlc,
     existed: bool,
 }
 
@@ -96,9 +96,15 @@ impl WatchedKey {
     pub fn new(db: u8, key: &[u8], record: &Record, now: UnixMillis) -> WatchedKey {
         // Replicas with the same digest may hold different tombstones. An old tombstone that is missing from
         // this record must not make every EXEC fail, so only recent rows count as changes.
-        let newest =
+        let newest_hlc =
             record.newest_version().hlc.max(Hlc::from_millis(now.0.saturating_sub(CLOCK_SKEW_MAX_MS)));
-        WatchedKey { db, key: key.to_vec(), digest: record.digest(), newest, existed: record.is_live(now) }
+        WatchedKey {
+            db,
+            key: key.to_vec(),
+            digest: record.digest(),
+            newest_hlc,
+            existed: record.is_live(now),
+        }
     }
 
     /// Whether the key has neither changed nor expired, given the latest flush version of its database.
@@ -111,7 +117,7 @@ impl WatchedKey {
             !self.existed && (record.is_absent() || record.newest_version() == flush_version);
         is_still_absent
             || record.digest() == self.digest
-                && record.elements().is_none_or(|all| all.newest().hlc <= self.newest)
+                && record.elements().is_none_or(|all| all.newest().hlc <= self.newest_hlc)
     }
 }
 
@@ -132,10 +138,10 @@ pub fn is_multi_key_write(command: &Command, args: Args<'_>) -> bool {
 
 impl TransactionRequest {
     /// Creates a request for a single command from the client of `cx`.
-    pub fn of(cx: &CommandContext, resp: Resp, command: Arguments) -> TransactionRequest {
+    pub fn for_command(cx: &CommandContext, resp: Resp, command: Arguments) -> TransactionRequest {
         let (db, levels) = (cx.db(), cx.levels());
         let (user, is_exec, is_contended) = (cx.user(), false, false);
-        let changed = cx.node().are_keys_tracked().then(ChangedKeys::default);
+        let changed_keys = cx.node().are_keys_tracked().then(ChangedKeys::default);
         TransactionRequest {
             id: rand::random(),
             db,
@@ -146,7 +152,7 @@ impl TransactionRequest {
             user,
             watched: Vec::new(),
             commands: vec![command],
-            changed,
+            changed_keys,
         }
     }
 
@@ -186,15 +192,15 @@ impl TransactionRequest {
     pub async fn submit(self: &Rc<Self>, cx: &CommandContext) -> Reply {
         let primary = self
             .first_key()
-            .and_then(|first| cx.worker().inspect(|core| core.primary_of(first, self.levels.quorums)));
+            .and_then(|first| cx.worker().inspect(|core| core.primary_of(first, self.levels.quorum_mode)));
         let running = self.run_on_node(cx, primary.unwrap_or(cx.node().id));
         let reply = tokio::select! {
             biased;
             reply = running => reply,
             never = scripts::stop_when_abandoned(cx, self) => match never {},
         };
-        if let Some(changed) = self.changed.as_deref().map(RefCell::take) {
-            let keys = changed.iter().map(|(db, key)| KeyRef::new(*db, key));
+        if let Some(changed_keys) = self.changed_keys.as_deref().map(RefCell::take) {
+            let keys = changed_keys.iter().map(|(db, key)| KeyRef::new(*db, key));
             cx.invalidate(|tracking_table| tracking_table.on_writes(keys.map(|key| (key, UNKNOWN_VERSION))))
                 .await;
         }
@@ -205,7 +211,7 @@ impl TransactionRequest {
     /// same node, it goes to the primary with the lowest node ID among those of `keys`.
     pub async fn run_contended(&self, cx: &CommandContext, keys: &[KeyBuf]) -> Reply {
         let target = cx.worker().inspect(|core| {
-            let primaries = keys.iter().map(|key| core.primary_of(key.key(), self.levels.quorums));
+            let primaries = keys.iter().map(|key| core.primary_of(key.key(), self.levels.quorum_mode));
             primaries.flatten().min()
         });
         let contended = Rc::new(TransactionRequest { is_contended: true, ..self.clone() });
@@ -263,7 +269,7 @@ impl TransactionRequest {
             replies.push(match (cx.authorize(origin, command.args()), table::resolve(command.args())) {
                 (Ok(()), Ok(spec)) => run_command(cx, spec, command).await,
                 (Ok(()), Err(error)) => error,
-                (Err(denial), _) if self.is_exec => no_longer_allowed(denial.denied),
+                (Err(denial), _) if self.is_exec => acl_changed_error(denial.denied),
                 (Err(denial), _) => denial.into_error().into(),
             });
             if let (Some(transaction), Some(reply)) = (cx.transaction(), replies.last()) {
@@ -287,17 +293,17 @@ impl TransactionRequest {
             u8::from(self.is_exec).to_string().into_bytes(),
             u8::from(self.is_contended).to_string().into_bytes(),
             self.user.map_or_else(Vec::new, |user| user.0.cast_signed().to_string().into_bytes()),
-            u8::from(self.changed.is_some()).to_string().into_bytes(),
+            u8::from(self.changed_keys.is_some()).to_string().into_bytes(),
             self.id.cast_signed().to_string().into_bytes(),
         ];
-        for WatchedKey { db, key, digest, newest, existed } in &self.watched {
-            let numbers = [u64::from(*db), *digest, u64::from(*existed), newest.0];
+        for WatchedKey { db, key, digest, newest_hlc, existed } in &self.watched {
+            let numbers = [u64::from(*db), *digest, u64::from(*existed), newest_hlc.0];
             header.push(key.clone());
             header.extend(numbers.map(|number| number.cast_signed().to_string().into_bytes()));
         }
         let mut out = Vec::new();
-        put_request(&mut out, header.iter().map(Vec::as_slice));
-        self.commands.iter().for_each(|command| put_request(&mut out, command.from(0)));
+        encode_request(&mut out, header.iter().map(Vec::as_slice));
+        self.commands.iter().for_each(|command| encode_request(&mut out, command.from(0)));
         out
     }
 
@@ -314,22 +320,23 @@ impl TransactionRequest {
         let header = requests.next()?;
         let byte = |index| u8::try_from(integer(header.get(index))?).ok();
         let (read, write) = (Level::from_byte(byte(1)?)?, Level::from_byte(byte(2)?)?);
-        let levels = Levels { read: read.consistency, write: write.consistency, quorums: write.quorums };
+        let levels =
+            Levels { read: read.consistency, write: write.consistency, quorum_mode: write.quorum_mode };
         let resp = if byte(3)? == 3 { Resp::Three } else { Resp::Two };
         let mut watched = Vec::new();
         let number = |index| integer(header.get(index)).map(i64::cast_unsigned);
         let user = if header.get(6).is_empty() { None } else { Some(UserId(number(6)?)) };
-        for at in (9..header.len()).step_by(5) {
+        for offset in (9..header.len()).step_by(5) {
             watched.push(WatchedKey {
-                db: byte(at + 1)?,
-                key: header.get(at).to_vec(),
-                digest: number(at + 2)?,
-                existed: number(at + 3)? == 1,
-                newest: Hlc(number(at + 4)?),
+                db: byte(offset + 1)?,
+                key: header.get(offset).to_vec(),
+                digest: number(offset + 2)?,
+                existed: number(offset + 3)? == 1,
+                newest_hlc: Hlc(number(offset + 4)?),
             });
         }
         let (is_exec, is_contended, commands) = (byte(4)? == 1, byte(5)? == 1, requests.collect());
-        let changed = (byte(7)? == 1).then(ChangedKeys::default);
+        let changed_keys = (byte(7)? == 1).then(ChangedKeys::default);
         let (id, db) = (number(8)?, byte(0)?);
         Some(TransactionRequest {
             id,
@@ -341,7 +348,7 @@ impl TransactionRequest {
             user,
             watched,
             commands,
-            changed,
+            changed_keys,
         })
     }
 
@@ -349,10 +356,10 @@ impl TransactionRequest {
     /// keys form a RESP array: an empty string, and then each key prefixed with its database number.
     fn encode_reply(&self, cx: &CommandContext, reply: &Reply, out: &mut Vec<u8>) {
         cx.take_receipts().encode(out);
-        if let Some(changed) = &self.changed {
+        if let Some(changed_keys) = &self.changed_keys {
             let mut args = vec![Vec::new()];
-            args.extend(changed.borrow().iter().map(|(db, key)| [&[*db], &key[..]].concat()));
-            put_request(out, args.iter().map(Vec::as_slice));
+            args.extend(changed_keys.borrow().iter().map(|(db, key)| [&[*db], &key[..]].concat()));
+            encode_request(out, args.iter().map(Vec::as_slice));
         }
         reply.write(&mut Writer::new(out, self.resp));
     }
@@ -360,16 +367,16 @@ impl TransactionRequest {
     /// Decodes the output of [`encode_reply`](TransactionRequest::encode_reply), and records its receipts and
     /// changed keys.
     fn decode_reply(&self, cx: &CommandContext, mut bytes: Vec<u8>) -> Reply {
-        let Ok((acknowledgements, rest)) = Acknowledgements::decode(&bytes) else {
+        let Ok((acknowledgments, rest)) = Acknowledgments::decode(&bytes) else {
             return outcome_unknown(cx);
         };
-        cx.add_receipts(acknowledgements.receipts());
+        cx.add_receipts(acknowledgments.receipts());
         bytes.drain(..bytes.len() - rest.len());
-        let Some(changed) = &self.changed else { return parse_raw_reply(bytes) };
+        let Some(changed_keys) = &self.changed_keys else { return parse_raw_reply(bytes) };
         let Some((args, reply)) = split_request(&mut Parser::new(), &bytes) else {
             return OUTCOME_UNKNOWN.into();
         };
-        changed.replace(
+        changed_keys.replace(
             args.from(0).filter_map(<[u8]>::split_first).map(|(db, key)| (*db, key.to_vec())).collect(),
         );
         parse_raw_reply(reply.to_vec())
@@ -384,7 +391,7 @@ fn outcome_unknown(cx: &CommandContext) -> Reply {
 }
 
 /// The error for a queued command that its user is no longer allowed to run at EXEC.
-fn no_longer_allowed(denied: Denied) -> Reply {
+fn acl_changed_error(denied: Denied) -> Reply {
     let reason = match denied {
         Denied::Command => "no permission to execute the command or subcommand",
         Denied::Key(_) => "no permission to touch the specified keys",
@@ -402,7 +409,7 @@ fn split_request<'a>(parser: &mut Parser, bytes: &'a [u8]) -> Option<(Arguments,
     Some((parser.args(bytes).to_owned(), bytes.get(consumed..)?))
 }
 
-pub(super) fn put_request<'a>(out: &mut Vec<u8>, args: impl ExactSizeIterator<Item = &'a [u8]>) {
+pub(super) fn encode_request<'a>(out: &mut Vec<u8>, args: impl ExactSizeIterator<Item = &'a [u8]>) {
     let writer = &mut Writer::new(out, Resp::Two);
     writer.array(args.len());
     args.for_each(|arg| writer.bulk(arg));
@@ -437,8 +444,8 @@ pub async fn run_command(cx: &CommandContext, command: &'static Command, argumen
     let is_notified =
         cx.node().config.load().notify_keyspace_events.is_enabled() && command.flags.contains("write");
     if is_notified {
-        let written = notifications::written(command, args, cx.db());
-        Box::pin(notifications::observe(cx, written, running)).await
+        let written_keys = notifications::written_keys(command, args, cx.db());
+        Box::pin(notifications::run_and_notify(cx, written_keys, running)).await
     } else {
         running.await
     }
@@ -449,7 +456,7 @@ impl Connections {
     pub(super) fn run_forwarded_request(
         self: Rc<Self>,
         worker: &Rc<Worker>,
-        requester: RequestOrigin,
+        origin: RequestOrigin,
         bytes: &[u8],
     ) {
         let (worker, rpc) = (Rc::clone(worker), RpcRequest::decode(bytes));
@@ -463,7 +470,7 @@ impl Connections {
                 let cx = CommandContext::without_connection(Rc::clone(&worker), self, txn.db, txn.levels)
                     .with_user(txn.user);
                 let txn = Rc::new(txn);
-                let reply = match requester {
+                let reply = match origin {
                     RequestOrigin::Peer { link, request } => {
                         with_keepalives(&worker, (link, request), run_forwarded(&cx, &txn)).await
                     }
@@ -471,7 +478,7 @@ impl Connections {
                 };
                 txn.encode_reply(&cx, &reply, &mut out);
             }
-            match requester {
+            match origin {
                 RequestOrigin::Peer { link, request } => {
                     worker.step(|tick| tick.shell.respond(link, &Message::RpcReply { request, bytes: &out }));
                 }
@@ -486,7 +493,7 @@ impl Connections {
 async fn run_forwarded(cx: &CommandContext, txn: &Rc<TransactionRequest>) -> Reply {
     let users = &cx.shared().users;
     if txn.user.is_some_and(|user| !users.contains(user)) && !Box::pin(refresh(cx.worker(), users)).await {
-        return Reply::error(format!("UNAVAILABLE {}", users_unknown_reason(cx.node())));
+        return Reply::error(format!("UNAVAILABLE {}", users_not_loaded_reason(cx.node())));
     }
     transaction::run(cx, txn).await
 }
@@ -509,14 +516,15 @@ async fn with_keepalives(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gyre_cluster::level::{Consistency, Quorums};
+    use gyre_cluster::level::{Consistency, QuorumMode};
 
     #[test]
     fn a_transaction_request_round_trips_through_encoding() {
         let version = Version { hlc: Hlc(1), node: u64::MAX };
         let record = Record::from_register(version, None, Some(b"v"));
         let now = UnixMillis(1);
-        let levels = Levels { read: Consistency::One, write: Consistency::All, quorums: Quorums::Strict };
+        let levels =
+            Levels { read: Consistency::One, write: Consistency::All, quorum_mode: QuorumMode::Strict };
         let mut txn = TransactionRequest {
             id: u64::MAX,
             db: 255,
@@ -525,7 +533,7 @@ mod tests {
             is_exec: true,
             is_contended: true,
             user: Some(UserId(u64::MAX)),
-            changed: Some(ChangedKeys::default()),
+            changed_keys: Some(ChangedKeys::default()),
             watched: vec![
                 WatchedKey::new(3, b"a\r\n", &record, now),
                 WatchedKey::new(0, b"", &Record::ABSENT, now),

@@ -25,10 +25,10 @@ use std::path::PathBuf;
 
 use gyre_cluster::evict::EvictionPolicy;
 use gyre_cluster::hints::REPLAY_RATE_DEFAULT;
-use gyre_cluster::level::{Consistency, Quorums};
+use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::message::Levels;
 use gyre_cluster::node::NodeId;
-use gyre_cluster::repair::{INTERVAL_DEFAULT, RATE_DEFAULT};
+use gyre_cluster::repair::{REPAIR_INTERVAL_DEFAULT, REPAIR_RATE_DEFAULT};
 use gyre_cluster::sweep::SWEEP_INTERVAL_DEFAULT;
 use gyre_cluster::tombstone_gc::GRACE_DEFAULT;
 use gyre_cluster::topology::Endpoint;
@@ -141,7 +141,7 @@ pub struct Config {
     /// The write consistency level of a new connection.
     pub write_consistency: Consistency,
     /// Whether a new connection uses sloppy quorums, in which fallback replicas count.
-    pub quorum_mode: Quorums,
+    pub quorum_mode: QuorumMode,
     /// How long a node may be down before hints are no longer stored for it.
     pub hint_window_seconds: u64,
     /// Limit on the total size of the hints stored on this node.
@@ -259,12 +259,12 @@ impl Default for Config {
             tcp_keepalive_seconds: 300,
             read_consistency: Consistency::Quorum,
             write_consistency: Consistency::Quorum,
-            quorum_mode: Quorums::Sloppy,
+            quorum_mode: QuorumMode::Sloppy,
             hint_window_seconds: 3 * 3600,
             max_hint_bytes: 256 << 20,
             hint_replay_rate: REPLAY_RATE_DEFAULT,
-            repair_interval_seconds: INTERVAL_DEFAULT.as_secs(),
-            repair_rate: RATE_DEFAULT,
+            repair_interval_seconds: REPAIR_INTERVAL_DEFAULT.as_secs(),
+            repair_rate: REPAIR_RATE_DEFAULT,
             streaming_rate: STREAMING_RATE_DEFAULT,
             replace_after_seconds: REPLACE_AFTER_DEFAULT.as_secs(),
             ttl_sweep_interval_seconds: SWEEP_INTERVAL_DEFAULT.as_secs(),
@@ -348,6 +348,6 @@ impl Config {
 
     /// The consistency levels of a new connection.
     pub fn levels(&self) -> Levels {
-        Levels { read: self.read_consistency, write: self.write_consistency, quorums: self.quorum_mode }
+        Levels { read: self.read_consistency, write: self.write_consistency, quorum_mode: self.quorum_mode }
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use gyre_cluster::evict::EvictionPolicy;
 use gyre_cluster::gossip::{INTERVAL_MS_MAX, INTERVAL_MS_MIN};
-use gyre_cluster::level::{Consistency, Quorums};
+use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::rmw::STRING_BYTES_MAX;
 use gyre_cluster::topology::Endpoint;
 use gyre_storage::FsyncPolicy;
@@ -214,7 +214,7 @@ pub static SETTINGS: &[Setting] = &[
         "Default consistency level of writes; a connection can override it", write_consistency, show_level, level),
     plain!("quorum-mode" "MODE" "sloppy or strict" runtime,
         "Default quorum mode; under sloppy, fallback nodes replace replicas that are down. A connection can override it", quorum_mode,
-        |mode: &Quorums| mode.name().to_ascii_lowercase(), quorums),
+        |mode: &QuorumMode| mode.name().to_ascii_lowercase(), quorum_mode),
     plain!("tracking-staleness-ms" "MS" "a number of milliseconds from 100 to 60000" runtime,
         "Maximum staleness of a client-side cache entry (CLIENT TRACKING)", tracking_staleness_ms, show,
         |text| integer_in_range(text, 100, 60_000)),
@@ -404,8 +404,8 @@ fn level(text: &str) -> Option<Consistency> {
     levels.into_iter().find(|level| text.eq_ignore_ascii_case(level.name()))
 }
 
-fn quorums(text: &str) -> Option<Quorums> {
-    let modes = [Quorums::Sloppy, Quorums::Strict];
+fn quorum_mode(text: &str) -> Option<QuorumMode> {
+    let modes = [QuorumMode::Sloppy, QuorumMode::Strict];
     modes.into_iter().find(|mode| text.eq_ignore_ascii_case(mode.name()))
 }
 

@@ -31,7 +31,7 @@ pub fn warnings(status: &ControlStatus, clock: &HybridClock, now: Now) -> Vec<St
     let mut lines: Vec<String> = explain(status.clock).into_iter().collect();
     let drift_ms_max = clock.drift_ms_max();
     let is_agreed = status.clock.state == ClockState::Agreed;
-    for skew in status.skews.iter().filter(|skew| is_agreed && skew.is_beyond(drift_ms_max)) {
+    for skew in status.skews.iter().filter(|skew| is_agreed && skew.exceeds(drift_ms_max)) {
         lines.push(format!(
             "the wall clock of node {} is {} this node's",
             skew.peer,

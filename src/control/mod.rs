@@ -113,7 +113,7 @@ impl ControlPlane for ControlShell {
 
     fn linked(self: Rc<Self>, peer: &AuthenticatedPeer, target: &DialTarget) {
         let id = peer.identity.node;
-        self.input(ControlInput::Linked { peer: id, is_linked: true });
+        self.input(ControlInput::LinkChanged { peer: id, is_linked: true });
         if let DialTarget::Seed(seed) = *target {
             self.input(ControlInput::Seed { seed, event: SeedEvent::Linked(id) });
         }
@@ -122,7 +122,7 @@ impl ControlPlane for ControlShell {
 
     fn unlinked(self: Rc<Self>, peer: NodeId, target: &DialTarget, is_lost: bool) {
         if is_lost {
-            self.input(ControlInput::Linked { peer, is_linked: false });
+            self.input(ControlInput::LinkChanged { peer, is_linked: false });
         }
         if let DialTarget::Seed(seed) = *target {
             self.input(ControlInput::Seed { seed, event: SeedEvent::Lost });
@@ -181,7 +181,7 @@ fn settings(config: &Config) -> ControlSettings {
             phi_threshold: config.phi_threshold,
             ..GossipSettings::default()
         },
-        grace: Duration::from_secs(config.tombstone_grace_seconds()),
+        tombstone_grace: Duration::from_secs(config.tombstone_grace_seconds()),
         hint_window: Duration::from_secs(config.hint_window_seconds),
         hint_rate: config.hint_replay_rate,
         repair_interval: Duration::from_secs(config.repair_interval_seconds),
@@ -189,12 +189,12 @@ fn settings(config: &Config) -> ControlSettings {
         streaming_rate: config.streaming_rate,
         replace_after: Duration::from_secs(config.replace_after_seconds),
         sweep_interval: Duration::from_secs(config.ttl_sweep_interval_seconds),
-        staleness: Duration::from_millis(config.tracking_staleness_ms),
-        limit: DataLimit {
+        tracking_staleness: Duration::from_millis(config.tracking_staleness_ms),
+        data_limit: DataLimit {
             bytes: config.max_data as u64,
             policy: config.maxmemory_policy,
             databases: config.databases,
-            usage_bytes: config.access_tracking_bytes(),
+            access_tracking_bytes: config.access_tracking_bytes(),
         },
     }
 }
@@ -276,7 +276,7 @@ impl ControlShell {
                     }
                 }
                 node.on_every_worker(move |worker| {
-                    worker.step(|tick| tick.core.set_full(peer, !has_space));
+                    worker.step(|tick| tick.core.set_disk_full(peer, !has_space));
                 });
             }
             ControlEffect::HintTargets { holder: hint_holder, hint_targets } => {
@@ -300,7 +300,7 @@ impl ControlShell {
             ControlEffect::Fence { epoch, is_forced } => {
                 spawn_local(fence(Arc::clone(node), epoch, is_forced));
             }
-            ControlEffect::Decided(plan) => {
+            ControlEffect::PlanDecided(plan) => {
                 spawn_local(install_plan(Arc::clone(node), *plan));
             }
             ControlEffect::ExpireMember(vote) => {
@@ -394,7 +394,9 @@ fn set_peer_liveness(node: &Node, peer: NodeId, down: Option<DownCause>) {
             tracing::warn!(peer = %peer, phi = format!("{phi:.1}"), "peer is suspected: its heartbeats have stopped");
         }
         Some(DownCause::Stopping) => tracing::info!(peer = %peer, "peer has announced its shutdown"),
-        Some(DownCause::Failed) => tracing::warn!(peer = %peer, "peer reports that its store has failed"),
+        Some(DownCause::StoreFailed) => {
+            tracing::warn!(peer = %peer, "peer reports that its store has failed");
+        }
         None => {}
     }
     if node.peers.set_suspected(peer, down.is_some()) && down.is_none() {
@@ -520,7 +522,8 @@ fn log_event(node: &Node, event: &ControlEvent) {
             tracing::warn!(%peer, "rejected a malformed {context} message");
         }
         ControlEvent::PaxosFailed(round) => {
-            let empty = round.rejected.values().filter(|reason| **reason == PaxosRejection::NoVote).count();
+            let empty =
+                round.rejected.values().filter(|reason| **reason == PaxosRejection::NotAVoter).count();
             tracing::warn!(
                 silent = round.unresponsive.len(),
                 empty,

@@ -4,7 +4,7 @@
 //! The topology marks the member as expired, and peers reject all its messages except its own topology. The
 //! node receives the current topology from the first peer that it reaches. It then saves its identity in the
 //! file `rejoin` in its data directory, shuts down gracefully and re-executes itself. The new process renames
-//! the `store` directory to `store.lapsed-N`, where N is the new incarnation, and starts as the same member
+//! the `store` directory to `store.expired-N`, where N is the new incarnation, and starts as the same member
 //! with an empty store.
 //!
 //! Nothing is deleted: the operator inspects and removes the old store. After a crash, the steps are repeated
@@ -50,7 +50,7 @@ pub fn start_if_expired(node: &Node) {
     }
     tracing::error!(
         "THIS NODE WAS DOWN FOR LONGER THAN tombstone-grace: its peers may have purged tombstones that it missed, so they reject its \
-         data. The data is moved to {}.lapsed-*, and the node rejoins empty",
+         data. The data is moved to {}.expired-*, and the node rejoins empty",
         node.config.load().dir.join(STORE).display()
     );
     if let Err(error) = Rejoin::of(node, topology).save(&node.config.load().dir) {
@@ -77,7 +77,7 @@ pub fn prepare(dir: &Path) -> Result<Option<Rejoin>, StartupError> {
             dir.join(FILE).display()
         ),
     })?;
-    let old_store = dir.join(format!("{STORE}.lapsed-{}", rejoin.incarnation));
+    let old_store = dir.join(format!("{STORE}.expired-{}", rejoin.incarnation));
     // If `old_store` exists, an interrupted rejoin already moved the old store, and `store` is the new one.
     if dir.join(STORE).exists() && !old_store.exists() {
         fs::rename(dir.join(STORE), &old_store)
@@ -165,7 +165,7 @@ mod tests {
         rejoin().save(dir.path()).unwrap();
         let read = prepare(dir.path()).unwrap().unwrap();
         assert_eq!((read.node, read.incarnation, read.clock), (NodeId(5), 9, Hlc(77)));
-        let old_store = dir.path().join("store.lapsed-9");
+        let old_store = dir.path().join("store.expired-9");
         assert_eq!(fs::read(old_store.join("data")).unwrap(), b"old");
         assert!(!dir.path().join(STORE).exists());
         // After a crash during the rejoin, the new store stays in place.

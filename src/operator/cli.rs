@@ -144,25 +144,25 @@ fn command() -> Command {
         .subcommand(server_command())
         .subcommand(dev_command())
         .subcommand(status_command())
-        .subcommand(client_command("ring", "Show the replicas of each slot range"))
+        .subcommand(query_command("ring", "Show the replicas of each slot range"))
         .subcommand(topology_command())
-        .subcommand(ring_command(
+        .subcommand(transition_command(
             "decommission",
             "Transfer a node's data to the other nodes and remove it from the cluster permanently",
         ))
         .subcommand(
-            ring_command(
+            transition_command(
                 "remove",
                 "Remove a dead node and re-replicate its data from the remaining replicas",
             )
             .arg(Arg::new("node").value_name("NODE").required(true).help(NODE_HELP)),
         )
-        .subcommand(client_command(
+        .subcommand(query_command(
             "hints",
             "Show the hints that a node holds for other nodes (hinted handoff)",
         ))
-        .subcommand(client_command("hot", "Show the most frequently accessed keys in the cluster"))
-        .subcommand(client_command("top", "Show a live view of nodes, commands, hot keys and slow commands"))
+        .subcommand(query_command("hot", "Show the most frequently accessed keys in the cluster"))
+        .subcommand(query_command("top", "Show a live view of nodes, commands, hot keys and slow commands"))
         .subcommand(repair_command())
         .subcommand(import_command())
         .subcommand(Command::new(import::SUPERVISOR_COMMAND).hide(true))
@@ -265,7 +265,7 @@ fn dev_command() -> Command {
 }
 
 fn status_command() -> Command {
-    client_command(
+    query_command(
         "status",
         "Show the cluster's health, and each node's state, address and share of the ring",
     )
@@ -282,11 +282,11 @@ fn repair_command() -> Command {
         .conflicts_with("all")
         .help("Repair only this slot, on all of its replicas");
     let all = Arg::new("all").long("all").action(ArgAction::SetTrue).help("Repair all slots on all nodes");
-    client_command("repair", "Run anti-entropy repair between a node and its peers now")
+    query_command("repair", "Run anti-entropy repair between a node and its peers now")
         .arg(slot)
         .arg(all)
         .args_conflicts_with_subcommands(true)
-        .subcommand(client_command("status", "Show the progress and statistics of anti-entropy repair"))
+        .subcommand(query_command("status", "Show the progress and statistics of anti-entropy repair"))
 }
 
 fn import_command() -> Command {
@@ -339,19 +339,20 @@ fn repair(matches: &ArgMatches) -> Result<(), CliError> {
 }
 
 fn topology_command() -> Command {
-    let set = ring_command("set", "Change the replication factor (rf=5), or a node's weight and rack").arg(
-        Arg::new("parts")
-            .value_name("[NODE] NAME=VALUE")
-            .num_args(1..=3)
-            .required(true)
-            .help("rf=N, or a node's ID or address followed by vnodes=N, rack=NAME or both"),
-    );
-    ring_command("topology", "Show or control ring transitions (rebalancing)")
+    let set = transition_command("set", "Change the replication factor (rf=5), or a node's weight and rack")
+        .arg(
+            Arg::new("parts")
+                .value_name("[NODE] NAME=VALUE")
+                .num_args(1..=3)
+                .required(true)
+                .help("rf=N, or a node's ID or address followed by vnodes=N, rack=NAME or both"),
+        );
+    transition_command("topology", "Show or control ring transitions (rebalancing)")
         .args_conflicts_with_subcommands(true)
-        .subcommand(ring_command("cancel", "Cancel pending ring transitions, so that no node joins or leaves"))
+        .subcommand(transition_command("cancel", "Cancel pending ring transitions, so that no node joins or leaves"))
         .subcommand(set)
         .subcommand(
-            ring_command(
+            transition_command(
                 "recover",
                 "Force the removal of permanently lost nodes that were half or more of the owners. Data that only they stored is lost",
             )
@@ -392,14 +393,14 @@ fn output(matches: &ArgMatches) -> status::topology::OutputOptions {
 }
 
 /// A subcommand that starts or shows a ring transition.
-fn ring_command(name: &'static str, about: &'static str) -> Command {
+fn transition_command(name: &'static str, about: &'static str) -> Command {
     let wait = Arg::new("wait").long("wait").action(ArgAction::SetTrue);
-    client_command(name, about).arg(wait.help(
+    query_command(name, about).arg(wait.help(
         "Wait until rebalancing has completed; on a terminal, commands that change the ring wait by default",
     ))
 }
 
-fn client_command(name: &'static str, about: &'static str) -> Command {
+fn query_command(name: &'static str, about: &'static str) -> Command {
     target_command(name, about)
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print JSON"))
 }

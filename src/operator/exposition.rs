@@ -19,9 +19,9 @@ use crate::client::metrics::{CommandStats, Metrics};
 
 mod clock;
 mod families;
-mod purge;
 mod repair;
 mod store;
+mod tombstone_gc;
 
 pub use clock::ClockGauges;
 
@@ -67,14 +67,14 @@ pub struct Gauges {
     /// The nodes for which this node holds hints.
     pub hint_targets: Vec<HintTargetStatus>,
     /// Statistics of the expiry sweeper.
-    pub sweeping: SweepStatus,
+    pub expiry_sweep: SweepStatus,
     pub eviction: EvictionStatus,
     pub tombstone_gc: GcStatus,
     /// Age of the lowest GC watermark; `None` while some slot has none.
     pub gc_watermark_age_seconds: Option<u64>,
     pub repair: RepairStatus,
     /// Seconds since the least recently repaired slot completed anti-entropy.
-    pub oldest_unverified_seconds: Option<u64>,
+    pub repair_age_seconds: Option<u64>,
     pub peers: Vec<PeerGauges>,
 }
 
@@ -109,10 +109,10 @@ pub fn render(metrics: &Metrics, gauges: &Gauges) -> String {
     clock::add(&mut families, &gauges.clock);
     peers(&mut families, &gauges.peers);
     hints(&mut families, gauges);
-    repair::add(&mut families, &gauges.repair, gauges.oldest_unverified_seconds);
-    sweeping(&mut families, &gauges.sweeping);
+    repair::add(&mut families, &gauges.repair, gauges.repair_age_seconds);
+    expiry_sweep(&mut families, &gauges.expiry_sweep);
     eviction(&mut families, &gauges.eviction);
-    purge::add(&mut families, &gauges.tombstone_gc, gauges.gc_watermark_age_seconds);
+    tombstone_gc::add(&mut families, &gauges.tombstone_gc, gauges.gc_watermark_age_seconds);
     store::add(&mut families, &gauges.store);
     families.0.extend(prometheus::process_collector::ProcessCollector::for_self().collect());
     families.text()
@@ -336,11 +336,11 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
         "Read-modify-writes retried after a compare-and-set conflict between the primary and other replicas.",
         sum(|worker| worker.conflict_retries),
     );
-    let late = sum(|worker| worker.hints_late);
+    let timeout_hints = sum(|worker| worker.hints_late);
     out.counter(
         "gyre_write_timeout_hints_total",
         "Hints stored for live replicas that did not acknowledge a write.",
-        late,
+        timeout_hints,
     );
 }
 
@@ -384,7 +384,7 @@ fn eviction(out: &mut MetricFamilies, status: &EvictionStatus) {
     );
 }
 
-fn sweeping(out: &mut MetricFamilies, status: &SweepStatus) {
+fn expiry_sweep(out: &mut MetricFamilies, status: &SweepStatus) {
     let SweepStatus { due, swept, bytes_freed, lag_ms } = *status;
     out.counter(
         "gyre_expiry_sweep_due_entries_total",
@@ -476,11 +476,11 @@ mod tests {
     fn gauges_are_rendered_with_their_values() {
         let mut gauges = Gauges { ring_members: 3, is_bootstrapped: true, ..Gauges::default() };
         (gauges.ring_progress.units_done, gauges.ring_progress.units_total) = (1, 4);
-        gauges.sweeping = SweepStatus { due: 9, swept: 8, bytes_freed: 7, lag_ms: 12_345 };
-        gauges.tombstone_gc = GcStatus { keys: 21, rows: 22, ..GcStatus::default() };
+        gauges.expiry_sweep = SweepStatus { due: 9, swept: 8, bytes_freed: 7, lag_ms: 12_345 };
+        gauges.tombstone_gc = GcStatus { keys_purged: 21, rows_purged: 22, ..GcStatus::default() };
         gauges.gc_watermark_age_seconds = Some(300_000);
         gauges.repair.totals.rows_received = 5;
-        gauges.oldest_unverified_seconds = Some(61);
+        gauges.repair_age_seconds = Some(61);
         gauges.peers.push(PeerGauges { node: "abc".into(), queued_bytes: 77, ..PeerGauges::default() });
         gauges.store.engine.files_at_level = vec![4, 0];
         let text = render(&Metrics::new(1), &gauges);

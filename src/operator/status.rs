@@ -207,7 +207,7 @@ pub fn json(value: &Value) -> Json {
         Value::Okay => Json::from("OK"),
         Value::Array(items) | Value::Set(items) => items.iter().map(json).collect(),
         Value::Map(pairs) => {
-            let pairs = pairs.iter().map(|(key, value)| (plain(&json(key)), json(value)));
+            let pairs = pairs.iter().map(|(key, value)| (plain_text(&json(key)), json(value)));
             Json::Object(pairs.collect::<Map<String, Json>>())
         }
         _ => Json::Null,
@@ -215,17 +215,17 @@ pub fn json(value: &Value) -> Json {
 }
 
 /// A JSON value without quotes, for tables and keys.
-fn plain(value: &Json) -> String {
+fn plain_text(value: &Json) -> String {
     match value {
         Json::String(text) => text.clone(),
         Json::Null => "-".into(),
-        Json::Array(items) => items.iter().map(plain).collect::<Vec<_>>().join(" "),
+        Json::Array(items) => items.iter().map(plain_text).collect::<Vec<_>>().join(" "),
         other => other.to_string(),
     }
 }
 
 pub fn field(object: &Json, name: &str) -> String {
-    object.get(name).map(plain).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".into())
+    object.get(name).map(plain_text).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".into())
 }
 
 fn status_text(status: &Json) -> String {
@@ -236,7 +236,7 @@ fn status_text(status: &Json) -> String {
     text += &format!("Ring     epoch {epoch}, replication factor {factor}\n");
     text += &match field(status, "transition").as_str() {
         "-" => String::new(),
-        change => format!("Change   {change}\n"),
+        transition => format!("Change   {transition}\n"),
     };
     text += &format!("Queried  node {}, up {} s\n", field(status, "node"), field(status, "uptime-seconds"));
     text += &match field(status, "oldest-unverified-seconds").as_str() {
@@ -245,7 +245,7 @@ fn status_text(status: &Json) -> String {
     };
     text += &tombstone_gc_text(status);
     let warnings = status.get("warnings").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default();
-    text += &warnings.iter().map(|warning| format!("WARNING  {}\n", plain(warning))).collect::<String>();
+    text += &warnings.iter().map(|warning| format!("WARNING  {}\n", plain_text(warning))).collect::<String>();
     text.push('\n');
     let header = [
         "",
@@ -427,7 +427,7 @@ mod tests {
         let status = map(&[
             ("cluster-name", bulk("gyre")),
             ("warnings", warnings),
-            ("transition", bulk("fill: 25 %, 2 MiB copied")),
+            ("transition", bulk("streaming: 25 %, 2 MiB copied")),
             ("nodes", nodes),
             ("gc-watermark-age-seconds", Value::Int(400_000)),
             ("gc-blocked-by", blocked_by),
@@ -436,7 +436,7 @@ mod tests {
         let text = status_text(&json(&status));
         let line = "Tombstone GC: purges tombstones older than 400000 s (tombstone-grace 259200 s); blocked by 127.0.0.1:6380";
         assert!(text.lines().any(|actual| actual == line), "{text}");
-        assert!(text.contains("\nChange   fill: 25 %, 2 MiB copied\n"), "{text}");
+        assert!(text.contains("\nChange   streaming: 25 %, 2 MiB copied\n"), "{text}");
         assert!(text.contains("\nWARNING  the wall clock is wrong\n"), "{text}");
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[0].starts_with("Cluster  gyre"), "{text}");

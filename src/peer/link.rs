@@ -168,7 +168,7 @@ impl Link {
             queue.clock = clock;
         } else {
             let parts = [&queue.head[..], message.tail()];
-            FrameWriter::message(MESSAGE_FRAME, clock, &parts, &mut queue.frames);
+            FrameWriter::write_message(MESSAGE_FRAME, clock, &parts, &mut queue.frames);
         }
         true
     }
@@ -255,7 +255,7 @@ impl Link {
     /// from the link's last progress.
     pub fn for_each_large_request(&self, visit: &mut impl FnMut(RequestId, MonoMicros)) {
         let (queue, progressed_at) = (self.queue.borrow(), self.stall_detector.get().last_progress_at());
-        let chunking = queue.chunking.iter().map(|message| (message.head(), message.total()));
+        let chunking = queue.chunking.iter().map(|message| (message.head(), message.total_bytes()));
         let waiting = queue.large.iter().map(|(head, tail)| (&head[..], head.len() + tail.len()));
         for (head, total) in chunking.chain(waiting) {
             if let Some(request) = Message::large_request_id(head) {
@@ -311,7 +311,7 @@ impl Queue {
             chunking.retain_mut(|message| {
                 let is_last = writer.write_chunk(message, *clock, frames);
                 if is_last {
-                    *large_bytes -= counted(message.total());
+                    *large_bytes -= counted(message.total_bytes());
                 }
                 !is_last
             });

@@ -10,7 +10,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::MonoMicros;
-use gyre_cluster::tracking::{Invalidation, TrackingClientId, WriteNotifications};
+use gyre_cluster::tracking::{ClientId, Invalidation, WriteNotifications};
 use gyre_cluster::wire::Malformed;
 use tokio::sync::oneshot;
 
@@ -101,19 +101,19 @@ pub trait Clients {
         worker: &Rc<Worker>,
         invalidations: &[Invalidation],
         changed_by: Option<u64>,
-    ) -> Vec<(TrackingClientId, Vec<Invalidation>)>;
+    ) -> Vec<(ClientId, Vec<Invalidation>)>;
 
     /// Sends `reader` the invalidations redirected from another client. Returns whether `reader` is still
     /// connected.
     fn invalidate_redirected(
         &self,
         worker: &Rc<Worker>,
-        reader: TrackingClientId,
+        reader: ClientId,
         invalidations: &[Invalidation],
     ) -> bool;
 
     /// Notifies `reader` that the target of its invalidation redirect has disconnected.
-    fn redirect_broken(&self, worker: &Rc<Worker>, reader: TrackingClientId);
+    fn redirect_broken(&self, worker: &Rc<Worker>, reader: ClientId);
 
     /// Delivers pending pub/sub messages to this worker's subscribers.
     fn deliver_published(self: Rc<Self>, worker: &Rc<Worker>);

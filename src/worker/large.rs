@@ -74,7 +74,7 @@ impl LargeRow {
         let row = Row { key, cell, version, expiry, body: Body::Value(&self.value) };
         if row.repeated_name_bytes() > REPEATED_NAME_BYTES_MAX {
             // Only a repair is this large: a client's write, which must be atomic, is rejected at this limit.
-            store.push_in_parts(&mut batch, row.patched_rows())?;
+            store.push_in_batches(&mut batch, row.patched_rows())?;
         } else {
             batch.push_shared(&row, Arc::new(self.value.clone()));
         }
@@ -138,11 +138,11 @@ pub async fn store(worker: Rc<Worker>, row: LargeRow) {
     }
     worker.step(|guard| match result {
         Ok(()) if guard.node.store.may_have_newer_rmw(hash, clock) => {
-            guard.core.applied_superseded(guard.shell, guard.now, ticket);
+            guard.core.on_applied_superseded(guard.shell, guard.now, ticket);
         }
         result => {
             let stored = result.map_err(|error| reason(&error));
-            guard.core.applied(guard.shell, guard.now, ticket, stored);
+            guard.core.on_applied(guard.shell, guard.now, ticket, stored);
         }
     });
 }
@@ -159,7 +159,7 @@ pub async fn log(worker: Rc<Worker>, ticket: Ticket, mut batch: Batch) {
         maintenance::announce_state(worker.node());
     }
     worker.step(|guard| {
-        guard.core.applied(guard.shell, guard.now, ticket, result.map_err(|error| reason(&error)));
+        guard.core.on_applied(guard.shell, guard.now, ticket, result.map_err(|error| reason(&error)));
     });
 }
 

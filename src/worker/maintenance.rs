@@ -65,7 +65,7 @@ pub fn announce_state(node: &Node) {
         _ => tracing::error!("{}", warning(node).unwrap_or_default()),
     }
     node.on_every_worker(|worker| {
-        worker.step(|tick| tick.core.set_store(StoreHealth::of(&tick.node.store)));
+        worker.step(|tick| tick.core.set_store_health(StoreHealth::of(&tick.node.store)));
     });
     node.notify_control(ControlInput::Tick);
 }

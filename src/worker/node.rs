@@ -16,7 +16,7 @@ use gyre_cluster::gossip::{NodeState, StoreHealth};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::time::{MonoMicros, Now};
-use gyre_cluster::topology::{Databases, Endpoint, Member, MemberState, Rings, Topology, TopologyError};
+use gyre_cluster::topology::{DatabaseRange, Endpoint, Member, MemberState, Rings, Topology, TopologyError};
 use gyre_storage::key::murmur3_128;
 use gyre_storage::{StorageError, Store, UnixMillis, Version};
 use parking_lot::Mutex;
@@ -422,7 +422,11 @@ impl Node {
 
     /// Raises the flush version of `databases` to at least `version`. It is persisted, and recorded in the
     /// topology so that it also reaches nodes that are currently down.
-    pub fn raise_flush_versions(&self, databases: Databases, version: Version) -> Result<(), StorageError> {
+    pub fn raise_flush_versions(
+        &self,
+        databases: DatabaseRange,
+        version: Version,
+    ) -> Result<(), StorageError> {
         self.install_topology(|current| {
             let mut topology = current?.clone();
             topology.raise_flush_versions(databases, version);

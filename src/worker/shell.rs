@@ -16,7 +16,7 @@ use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::rmw::SiblingAlert;
 use gyre_cluster::time::MonoMicros;
-use gyre_cluster::topology::Databases;
+use gyre_cluster::topology::DatabaseRange;
 use gyre_storage::{Batch, Cell, Hlc, KeyRef, Record, Row, Slot, SlotSet, Store, Version};
 use slab::Slab;
 use tokio::sync::oneshot;
@@ -132,7 +132,7 @@ pub struct WorkerShell {
     /// Large transaction log entries, each in its own batch.
     pub large_log_entries: Vec<(Ticket, Batch)>,
     /// Flush versions to persist.
-    pub flush_versions: Vec<(Ticket, Databases, Version)>,
+    pub flush_versions: Vec<(Ticket, DatabaseRange, Version)>,
     /// The send queues to peers.
     pub outboxes: Outboxes,
     tasks: Slab<oneshot::Sender<(Outcome, Option<Receipt>)>>,
@@ -273,7 +273,7 @@ impl coordinator::Shell for WorkerShell {
     }
 
     fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version) {
-        self.batch.drop_hint(key, missed);
+        self.batch.record_dropped_hint(key, missed);
         self.batch_entries.push(BatchEntry::UNTRACKED);
     }
 
@@ -327,7 +327,7 @@ impl coordinator::Shell for WorkerShell {
         self.counts.push((ticket, slots.clone()));
     }
 
-    fn set_flush_version(&mut self, ticket: Ticket, databases: Databases, version: Version) {
+    fn set_flush_version(&mut self, ticket: Ticket, databases: DatabaseRange, version: Version) {
         self.flush_versions.push((ticket, databases, version));
     }
 
@@ -350,7 +350,7 @@ impl coordinator::Shell for WorkerShell {
         match self.node.locks.unlock(key_hash) {
             Some(next) if next.worker == self.worker => self.locked.push((next.op, key_hash)),
             Some(next) => self.node.on_worker(next.worker, move |worker| {
-                worker.step(|tick| tick.core.locked(tick.shell, tick.now, next.op, key_hash));
+                worker.step(|tick| tick.core.on_locked(tick.shell, tick.now, next.op, key_hash));
             }),
             None => {}
         }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use gyre_cluster::coordinator::Ticket;
 use gyre_cluster::message::{Reason, ScanRange};
-use gyre_cluster::topology::Databases;
+use gyre_cluster::topology::DatabaseRange;
 use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Record, SlotSet, StorageError};
 
 use crate::worker::shell::{BatchEntry, DiskRead, wants_versions};
@@ -163,7 +163,7 @@ fn grant_locks(tick: &mut Tick<'_>) {
     for group in std::mem::take(&mut tick.shell.locked).chunks(PREFETCH_KEYS_MAX) {
         tick.node.store.prefetch(group.iter().map(|(_, key_hash)| *key_hash));
         for &(op, key_hash) in group {
-            tick.core.locked(tick.shell, tick.now, op, key_hash);
+            tick.core.on_locked(tick.shell, tick.now, op, key_hash);
         }
     }
 }
@@ -181,9 +181,9 @@ fn commit(tick: &mut Tick<'_>) {
     let is_behind = |(hash, clock)| result.is_ok() && tick.node.store.may_have_newer_rmw(hash, clock);
     for BatchEntry { ticket, string } in entries.drain(..) {
         if ticket != Ticket::Ignored && string.is_some_and(is_behind) {
-            tick.core.applied_superseded(tick.shell, tick.now, ticket);
+            tick.core.on_applied_superseded(tick.shell, tick.now, ticket);
         } else {
-            tick.core.applied(tick.shell, tick.now, ticket, result.as_ref().copied().map_err(reason));
+            tick.core.on_applied(tick.shell, tick.now, ticket, result.as_ref().copied().map_err(reason));
         }
     }
     if tick.shell.batch_entries.is_empty() {
@@ -232,7 +232,7 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
             for (read, found) in found {
                 match found {
                     Some(None) => drop(tokio::task::spawn_local(read_large(Rc::clone(&worker), read))),
-                    found => tick.core.local_record(tick.shell, tick.now, read.ticket, found.flatten()),
+                    found => tick.core.on_local_record(tick.shell, tick.now, read.ticket, found.flatten()),
                 }
             }
         });
@@ -244,13 +244,13 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
 async fn read_large(worker: Rc<Worker>, DiskRead { ticket, key }: DiskRead) {
     let store = Arc::clone(&worker.node().store);
     if key.key().projection == Projection::WholeIfReady {
-        worker.step(|tick| tick.core.too_large(tick.shell, tick.now, ticket));
+        worker.step(|tick| tick.core.on_large_collection(tick.shell, tick.now, ticket));
         ok_or_log(blocking(move || store.warm(key.key())).await, "load a large collection");
         return;
     }
     let read = blocking(move || ok_or_log(store.read(key.key()), "read from disk"));
     let found = large::with_progress(&worker, ticket, || true, read).await;
-    worker.step(|tick| tick.core.local_record(tick.shell, tick.now, ticket, found));
+    worker.step(|tick| tick.core.on_local_record(tick.shell, tick.now, ticket, found));
 }
 
 async fn scan(worker: Rc<Worker>, ticket: Ticket, range: ScanRange) {
@@ -259,14 +259,14 @@ async fn scan(worker: Rc<Worker>, ticket: Ticket, range: ScanRange) {
     let ScanRange { db, from, end, keys_max, bytes_max } = range;
     let read = move || store.live_keys(db, from, end, keys_max as usize, bytes_max as usize, now);
     let page = ok_or_log(blocking(read).await, "scan keys");
-    worker.step(|tick| tick.core.scanned(tick.shell, tick.now, ticket, page));
+    worker.step(|tick| tick.core.on_scanned(tick.shell, tick.now, ticket, page));
 }
 
 async fn count(worker: Rc<Worker>, ticket: Ticket, slots: SlotSet) {
     let store = Arc::clone(&worker.node().store);
     let now = worker.now().wall;
     let counts = ok_or_log(blocking(move || store.count_keys(&slots, now)).await, "count keys");
-    worker.step(|tick| tick.core.counted(tick.shell, tick.now, ticket, counts));
+    worker.step(|tick| tick.core.on_counted(tick.shell, tick.now, ticket, counts));
 }
 
 /// Maps a storage error to the reason reported to the requester of a write.
@@ -285,7 +285,7 @@ fn ok_or_log<T>(result: Result<T, StorageError>, operation: &'static str) -> Opt
 async fn set_flush_version(
     worker: Rc<Worker>,
     ticket: Ticket,
-    databases: Databases,
+    databases: DatabaseRange,
     version: gyre_storage::Version,
 ) {
     let node = Arc::clone(worker.node());
@@ -294,7 +294,7 @@ async fn set_flush_version(
         maintenance::log_error(&error, "store the flush version");
         reason(&error)
     });
-    worker.step(|tick| tick.core.applied(tick.shell, tick.now, ticket, stored));
+    worker.step(|tick| tick.core.on_applied(tick.shell, tick.now, ticket, stored));
 }
 
 /// Runs `work` on a thread that may block on disk I/O.

@@ -23,11 +23,11 @@ impl Random {
     }
 
     fn key(&mut self) -> [u8; 16] {
-        name(self.next() % KEYS)
+        key_name(self.next() % KEYS)
     }
 }
 
-fn name(number: u64) -> [u8; 16] {
+fn key_name(number: u64) -> [u8; 16] {
     let mut key = *b"key:000000000000";
     let mut rest = number;
     for digit in key[4..].iter_mut().rev() {
@@ -45,41 +45,43 @@ fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with("--")).collect();
     let seconds = arguments.first().and_then(|s| s.parse().ok()).unwrap_or(5);
     let threads: u64 = arguments.get(1).and_then(|s| s.parse().ok()).unwrap_or(1);
-    let time = Duration::from_secs(seconds);
+    let duration = Duration::from_secs(seconds);
     println!("{:44} {:>10} {:>12} {:>12}", "operation", "k/s", "wall ns", "cpu ns");
 
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = Store::open(&options(dir.path())).expect("a store");
     if arguments.get(2).is_some_and(|mode| mode == "hot") {
         fill(&store, 100_000);
-        measure("ring position only", || key_positions(time / 2));
-        measure("read, row cache, warm 100 k keys", || hot_reads(&store, time));
+        measure("ring position only", || key_positions(duration / 2));
+        measure("read, row cache, warm 100 k keys", || hot_reads(&store, duration));
         return;
     }
     if arguments.get(2).is_some_and(|mode| mode == "commit") {
         measure("commit, 16 rows of 64 B", || {
-            on_threads(threads, |thread| commits(&store, thread, time, BATCH))
+            on_threads(threads, |thread| commits(&store, thread, duration, BATCH))
         });
         return;
     }
-    measure("batch push only", || push_only(time / 4));
-    measure("commit, 16 rows of 64 B", || on_threads(threads, |thread| commits(&store, thread, time, BATCH)));
-    measure("commit, 1 row", || on_threads(threads, |thread| commits(&store, thread + 50, time / 2, 1)));
+    measure("batch push only", || push_only(duration / 4));
+    measure("commit, 16 rows of 64 B", || {
+        on_threads(threads, |thread| commits(&store, thread, duration, BATCH))
+    });
+    measure("commit, 1 row", || on_threads(threads, |thread| commits(&store, thread + 50, duration / 2, 1)));
     println!("{:?}", store.stats());
-    measure("read, row cache or engine, random", || reads(&store, time / 2));
-    measure("read, row cache, warm 100 k keys", || hot_reads(&store, time / 2));
+    measure("read, row cache or engine, random", || reads(&store, duration / 2));
+    measure("read, row cache, warm 100 k keys", || hot_reads(&store, duration / 2));
     drop(store);
 
     let cold = StoreOptions { row_cache_bytes: 0, ..options(dir.path()) };
     let store = Store::open(&cold).expect("a store");
-    measure("read, engine, several level-0 files", || reads(&store, time / 2));
-    measure("try_read, engine", || try_reads(&store, time / 2));
-    measure("read of absent keys", || absent_reads(&store, time / 4));
+    measure("read, engine, several level-0 files", || reads(&store, duration / 2));
+    measure("try_read, engine", || try_reads(&store, duration / 2));
+    measure("read of absent keys", || absent_reads(&store, duration / 4));
     measure("count_keys", || count_all(&store));
     measure("scan, pages of 1000", || scan_all(&store, 1000, usize::MAX));
     measure("scan, pages of 10 (per key)", || scan_all(&store, 10, 300));
     measure("compact", || store.compact().map(|()| KEYS).expect("a compaction"));
-    measure("read, engine, compacted", || reads(&store, time / 2));
+    measure("read, engine, compacted", || reads(&store, duration / 2));
     measure("count_keys, compacted", || count_all(&store));
     println!("{:?}", store.stats());
     drop(store);
@@ -87,14 +89,20 @@ fn main() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = Store::open(&StoreOptions { row_cache_bytes: 0, ..options(dir.path()) }).expect("a store");
     fill(&store, 200_000);
-    measure("read, engine, all in the memtable", || memtable_reads(&store, time / 2, 200_000));
+    measure("read, engine, all in the memtable", || memtable_reads(&store, duration / 2, 200_000));
 }
 
-fn measure(name: &str, work: impl FnOnce() -> u64) {
+fn measure(label: &str, work: impl FnOnce() -> u64) {
     let (started, cpu) = (Instant::now(), cpu_nanos());
-    let done = work().max(1);
+    let operations = work().max(1);
     let (wall, cpu) = (nanos(started.elapsed()), cpu_nanos() - cpu);
-    println!("{:44} {:>10.1} {:>12} {:>12}", name, done as f64 * 1e6 / wall as f64, wall / done, cpu / done);
+    println!(
+        "{:44} {:>10.1} {:>12} {:>12}",
+        label,
+        operations as f64 * 1e6 / wall as f64,
+        wall / operations,
+        cpu / operations
+    );
 }
 
 fn on_threads(threads: u64, work: impl Fn(u64) -> u64 + Sync) -> u64 {
@@ -115,11 +123,11 @@ fn row<'a>(key: &'a [u8], value: &'a [u8], hlc: u64, node: u64) -> Row<'a> {
     }
 }
 
-fn push_only(time: Duration) -> u64 {
+fn push_only(duration: Duration) -> u64 {
     let mut batch = gyre_storage::Batch::default();
     let mut random = Random(7);
     let (started, mut rows) = (Instant::now(), 0);
-    while started.elapsed() < time {
+    while started.elapsed() < duration {
         for _ in 0..BATCH {
             rows += 1;
             batch.push(&row(&random.key(), &[b'x'; 64], rows, 1));
@@ -129,13 +137,13 @@ fn push_only(time: Duration) -> u64 {
     rows
 }
 
-fn commits(store: &Store, thread: u64, time: Duration, batch_rows: u64) -> u64 {
+fn commits(store: &Store, thread: u64, duration: Duration, batch_rows: u64) -> u64 {
     let mut random = Random(0x9e37_79b9 + thread);
     let mut batch = store.batch();
     let (started, mut rows) = (Instant::now(), 0);
     // Versions increase across the runs within this process. Each thread acts as a coordinator.
     let start = std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| nanos(since) / 1_000_000) << 16;
-    while started.elapsed() < time {
+    while started.elapsed() < duration {
         for _ in 0..batch_rows {
             rows += 1;
             batch.push(&row(&random.key(), &[b'x'; 64], start + rows, thread));
@@ -148,7 +156,7 @@ fn commits(store: &Store, thread: u64, time: Duration, batch_rows: u64) -> u64 {
 fn fill(store: &Store, keys: u64) {
     let mut batch = store.batch();
     for number in 0..keys {
-        batch.push(&row(&name(number), &[b'x'; 64], number + 1, 1));
+        batch.push(&row(&key_name(number), &[b'x'; 64], number + 1, 1));
         if batch.len() == 16 {
             store.commit(&mut batch).expect("a commit");
         }
@@ -156,65 +164,65 @@ fn fill(store: &Store, keys: u64) {
     store.commit(&mut batch).expect("a commit");
 }
 
-fn repeat(time: Duration, mut once: impl FnMut()) -> u64 {
-    let (started, mut done) = (Instant::now(), 0);
-    while started.elapsed() < time {
+fn repeat(duration: Duration, mut operation: impl FnMut()) -> u64 {
+    let (started, mut operations) = (Instant::now(), 0);
+    while started.elapsed() < duration {
         for _ in 0..64 {
-            once();
+            operation();
         }
-        done += 64;
+        operations += 64;
     }
-    done
+    operations
 }
 
-fn reads(store: &Store, time: Duration) -> u64 {
+fn reads(store: &Store, duration: Duration) -> u64 {
     let mut random = Random(3);
-    repeat(time, || {
+    repeat(duration, || {
         std::hint::black_box(store.read(KeyRef::new(0, &random.key())).expect("a read"));
     })
 }
 
-fn try_reads(store: &Store, time: Duration) -> u64 {
+fn try_reads(store: &Store, duration: Duration) -> u64 {
     let mut random = Random(5);
     let mut missed = 0;
-    let done = repeat(time, || {
+    let operations = repeat(duration, || {
         let found = store.try_read(KeyRef::new(0, &random.key())).expect("a read");
         missed += u64::from(found.is_none());
     });
-    println!("  of {done} reads {missed} would touch the disk");
-    done
+    println!("  of {operations} reads {missed} would touch the disk");
+    operations
 }
 
-fn hot_reads(store: &Store, time: Duration) -> u64 {
+fn hot_reads(store: &Store, duration: Duration) -> u64 {
     let mut random = Random(3);
     for number in 0..100_000 {
-        store.read(KeyRef::new(0, &name(number))).expect("a read");
+        store.read(KeyRef::new(0, &key_name(number))).expect("a read");
     }
-    repeat(time, || {
-        let key = name(random.next() % 100_000);
+    repeat(duration, || {
+        let key = key_name(random.next() % 100_000);
         std::hint::black_box(store.read(KeyRef::new(0, &key)).expect("a read"));
     })
 }
 
-fn key_positions(time: Duration) -> u64 {
+fn key_positions(duration: Duration) -> u64 {
     let mut random = Random(3);
-    repeat(time, || {
-        let key = name(random.next() % 100_000);
+    repeat(duration, || {
+        let key = key_name(random.next() % 100_000);
         std::hint::black_box(KeyRef::new(0, &key));
     })
 }
 
-fn memtable_reads(store: &Store, time: Duration, keys: u64) -> u64 {
+fn memtable_reads(store: &Store, duration: Duration, keys: u64) -> u64 {
     let mut random = Random(3);
-    repeat(time, || {
-        let key = name(random.next() % keys);
+    repeat(duration, || {
+        let key = key_name(random.next() % keys);
         std::hint::black_box(store.read(KeyRef::new(0, &key)).expect("a read"));
     })
 }
 
-fn absent_reads(store: &Store, time: Duration) -> u64 {
+fn absent_reads(store: &Store, duration: Duration) -> u64 {
     let mut random = Random(3);
-    repeat(time, || {
+    repeat(duration, || {
         let mut key = random.key();
         key[0] = b'x';
         std::hint::black_box(store.read(KeyRef::new(0, &key)).expect("a read"));

@@ -10,7 +10,7 @@ use gyre_storage::{
 };
 
 /// Entries per step, as in the server.
-const STEP: usize = 64;
+const STEP_ENTRIES: usize = 64;
 const VALUE_BYTES: usize = 256;
 const SOON: UnixMillis = UnixMillis(1_000);
 const LATE: UnixMillis = UnixMillis(1_000_000);
@@ -18,7 +18,7 @@ const LATE: UnixMillis = UnixMillis(1_000_000);
 fn main() {
     // With `--test`, only check that the benchmark runs.
     if std::env::args().any(|argument| argument == "--test") {
-        return case(1_000, 1_000);
+        return run_case(1_000, 1_000);
     }
     println!(
         "| keys due | keys that expire later | swept in | per key | a pass with nothing due | MB before, after, compacted |"
@@ -26,11 +26,11 @@ fn main() {
     println!("|---|---|---|---|---|---|");
     for (due, later) in [(10_000, 0), (10_000, 1_000_000), (100_000, 0), (100_000, 1_000_000), (1_000_000, 0)]
     {
-        case(due, later);
+        run_case(due, later);
     }
 }
 
-fn case(due: u64, later: u64) {
+fn run_case(due: u64, later: u64) {
     let dir = tempfile::tempdir().expect("a directory");
     let options = StoreOptions { fsync: FsyncPolicy::EverySecond, ..StoreOptions::new(dir.path()) };
     let store = Store::open(&options).expect("a store");
@@ -38,17 +38,17 @@ fn case(due: u64, later: u64) {
     put(&store, b's', due, SOON);
     store.compact().expect("a compaction");
     let before = store.stats().engine.table_bytes;
-    let (swept, took) = sweep(&store);
+    let (swept, elapsed) = sweep(&store);
     assert_eq!(swept as u64, due, "every expired key is swept");
     let (_, idle) = sweep(&store);
-    let unmerged = store.stats().engine.table_bytes;
+    let after = store.stats().engine.table_bytes;
     store.compact().expect("a compaction");
-    let merged = store.stats().engine.table_bytes;
-    let mb = [before, unmerged, merged].map(|bytes| format!("{:.1}", bytes as f64 / 1e6)).join(", ");
-    let each = took.as_secs_f64() * 1e6 / due as f64;
+    let compacted = store.stats().engine.table_bytes;
+    let mb = [before, after, compacted].map(|bytes| format!("{:.1}", bytes as f64 / 1e6)).join(", ");
+    let micros_per_key = elapsed.as_secs_f64() * 1e6 / due as f64;
     println!(
-        "| {due} | {later} | {:.2} s | {each:.1} µs | {} µs | {mb} |",
-        took.as_secs_f64(),
+        "| {due} | {later} | {:.2} s | {micros_per_key:.1} µs | {} µs | {mb} |",
+        elapsed.as_secs_f64(),
         idle.as_micros()
     );
 }
@@ -56,18 +56,18 @@ fn case(due: u64, later: u64) {
 fn sweep(store: &Store) -> (usize, Duration) {
     let (started, mut swept, mut pass) = (Instant::now(), 0, Some(SweepPass::default()));
     while let Some(from) = pass {
-        let step = store.sweep(from, SOON, STEP).expect("a step");
+        let step = store.sweep(from, SOON, STEP_ENTRIES).expect("a step");
         swept += step.swept;
         pass = step.next;
     }
     (swept, started.elapsed())
 }
 
-fn put(store: &Store, kind: u8, keys: u64, expiry: UnixMillis) {
+fn put(store: &Store, key_prefix: u8, keys: u64, expiry: UnixMillis) {
     let mut batch = store.batch();
     let mut random = 88_172_645_463_325_252_u64;
     for number in 0..keys {
-        let key = [&[kind][..], &number.to_be_bytes()].concat();
+        let key = [&[key_prefix][..], &number.to_be_bytes()].concat();
         let value: [u8; VALUE_BYTES] = std::array::from_fn(|_| {
             random ^= random << 13;
             random ^= random >> 7;
@@ -77,7 +77,7 @@ fn put(store: &Store, kind: u8, keys: u64, expiry: UnixMillis) {
         batch.push(&Row {
             key: KeyRef::new(0, &key),
             cell: Cell::Register,
-            version: Version { hlc: Hlc(number + 1), node: u64::from(kind) },
+            version: Version { hlc: Hlc(number + 1), node: u64::from(key_prefix) },
             expiry: Some(expiry),
             body: Body::Value(&value),
         });

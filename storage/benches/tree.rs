@@ -37,12 +37,12 @@ impl Random {
     }
 }
 
-fn spread(number: u64) -> Vec<u8> {
+fn spread_key(number: u64) -> Vec<u8> {
     format!("key:{number:012}").into_bytes()
 }
 
 /// Keys of the same length as `spread`'s, confined to 16 slots by hash tags.
-fn clustered(number: u64) -> Vec<u8> {
+fn clustered_key(number: u64) -> Vec<u8> {
     format!("{{{:02}}}:{:011}", number % 16, number / 16).into_bytes()
 }
 
@@ -51,8 +51,8 @@ fn main() {
     let seconds = arguments.first().and_then(|s| s.parse().ok()).unwrap_or(5);
     let mode = arguments.get(1).map_or("all", String::as_str);
     if mode != "commits" {
-        size("1 M keys over 16,384 slots", spread);
-        size("1 M keys in 16 slots", clustered);
+        measure_tree("1 M keys over 16,384 slots", spread_key);
+        measure_tree("1 M keys in 16 slots", clustered_key);
     }
     if mode != "size" {
         commits_during_hashing(Duration::from_secs(seconds));
@@ -87,7 +87,7 @@ fn timed<T>(label: &str, work: impl FnOnce() -> T) -> T {
     result
 }
 
-fn size(name: &str, key: fn(u64) -> Vec<u8>) {
+fn measure_tree(name: &str, key: fn(u64) -> Vec<u8>) {
     println!("{name}");
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = open(dir.path());
@@ -95,13 +95,13 @@ fn size(name: &str, key: fn(u64) -> Vec<u8>) {
     timed("hash all, rows in memtables and level 0", || store.refresh_tree(usize::MAX)).expect("hashing");
     store.compact().expect("a compaction");
     let (tree, rows) = (store.tree_stats(), store.stats().engine.table_bytes);
-    let user = KEYS * (key(0).len() + VALUE_BYTES) as u64;
+    let user_bytes = KEYS * (key(0).len() + VALUE_BYTES) as u64;
     let share = |whole: u64| 100.0 * tree.bytes as f64 / whole as f64;
     println!(
-        "  {} leaves, {} bytes: {:.3} % of {user} bytes of keys and values, {:.3} % of {rows} in files",
+        "  {} leaves, {} bytes: {:.3} % of {user_bytes} bytes of keys and values, {:.3} % of {rows} in files",
         tree.leaves,
         tree.bytes,
-        share(user),
+        share(user_bytes),
         share(rows)
     );
     // This makes every non-empty slot stale and changes nothing else.
@@ -117,9 +117,9 @@ fn size(name: &str, key: fn(u64) -> Vec<u8>) {
         slots.dedup();
         slots
     };
-    let parts: Vec<PrefixRange> = slots.iter().flat_map(|slot| sixteenths(*slot)).collect();
-    timed(&format!("{} segment digests, nothing dirty", parts.len()), || {
-        store.range_digests(&parts).expect("digests")
+    let segments: Vec<PrefixRange> = slots.iter().flat_map(|slot| segments_of(*slot)).collect();
+    timed(&format!("{} segment digests, nothing dirty", segments.len()), || {
+        store.range_digests(&segments).expect("digests")
     });
     put(&store, (0..1_000).map(|number| key(number * 997 % KEYS)), 2);
     let dirty = store.tree_stats();
@@ -132,7 +132,7 @@ fn size(name: &str, key: fn(u64) -> Vec<u8>) {
     timed("open with existing trees", || drop(open(dir.path())));
 }
 
-fn sixteenths(slot: Slot) -> impl Iterator<Item = PrefixRange> {
+fn segments_of(slot: Slot) -> impl Iterator<Item = PrefixRange> {
     let whole = PrefixRange::of_slot(slot);
     let width = (whole.end - whole.from) / 16;
     (0..16).map(move |part| PrefixRange {
@@ -143,10 +143,10 @@ fn sixteenths(slot: Slot) -> impl Iterator<Item = PrefixRange> {
 
 /// Overwrites random keys at full speed on one thread, while another hashes at three rates: not at all, as
 /// fast as required, and as fast as possible.
-fn commits_during_hashing(time: Duration) {
+fn commits_during_hashing(duration: Duration) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = open(dir.path());
-    put(&store, (0..KEYS).map(spread), 1);
+    put(&store, (0..KEYS).map(spread_key), 1);
     store.refresh_tree(usize::MAX).expect("hashing");
     let mut hlc = 2;
     for round in 0..3 {
@@ -156,12 +156,12 @@ fn commits_during_hashing(time: Duration) {
             ("continuously", None),
         ] {
             let before = store.tree_stats();
-            let rows = commits(&store, time, hlc, pace);
+            let rows = commits(&store, duration, hlc, pace);
             hlc += 1;
             let after = store.tree_stats();
             println!(
                 "round {round}, commits of {BATCH} rows, hashing {name:24} {:>8.1} k rows/s, {:>7} marks, {:>9} keys hashed",
-                rows as f64 / time.as_secs_f64() / 1e3,
+                rows as f64 / duration.as_secs_f64() / 1e3,
                 after.marks_written - before.marks_written,
                 after.keys_hashed - before.keys_hashed
             );
@@ -169,7 +169,7 @@ fn commits_during_hashing(time: Duration) {
     }
 }
 
-fn commits(store: &Store, time: Duration, hlc: u64, segments_per_second: Option<u64>) -> u64 {
+fn commits(store: &Store, duration: Duration, hlc: u64, segments_per_second: Option<u64>) -> u64 {
     const STEPS_PER_SECOND: u64 = 10;
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -184,10 +184,10 @@ fn commits(store: &Store, time: Duration, hlc: u64, segments_per_second: Option<
         });
         let (mut random, mut rows, started) = (Random(hlc * 31), 0, Instant::now());
         let mut batch = store.batch();
-        while started.elapsed() < time {
+        while started.elapsed() < duration {
             for _ in 0..BATCH {
                 rows += 1;
-                let key = spread(random.next() % KEYS);
+                let key = spread_key(random.next() % KEYS);
                 let version = Version { hlc: Hlc((hlc << 32) + rows), node: 1 };
                 batch.push(&Row {
                     key: KeyRef::new(0, &key),

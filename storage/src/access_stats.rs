@@ -102,19 +102,19 @@ impl AccessStats {
     }
 
     /// Returns the key's entry before and after the update.
-    fn update(&self, hash: u64, count: impl FnOnce(u16) -> u16) -> Option<(AccessEntry, AccessEntry)> {
-        let (second, (cell, before)) = (self.second.load(Ordering::Relaxed), self.find(hash)?);
-        let after = AccessEntry { second, reads: count(before.reads_at(second)), ..before };
-        cell.store(after.packed(), Ordering::Relaxed);
+    fn update(&self, hash: u64, update_reads: impl FnOnce(u16) -> u16) -> Option<(AccessEntry, AccessEntry)> {
+        let (second, (way, before)) = (self.second.load(Ordering::Relaxed), self.find(hash)?);
+        let after = AccessEntry { second, reads: update_reads(before.reads_at(second)), ..before };
+        way.store(after.pack(), Ordering::Relaxed);
         Some((before, after))
     }
 
     /// The way that holds the key, or the way that it would evict.
     fn find(&self, hash: u64) -> Option<(&AtomicU64, AccessEntry)> {
         let buckets = self.buckets.get()?;
-        let Bucket(cells) = buckets.get(usize::try_from((hash >> u16::BITS) % buckets.len() as u64).ok()?)?;
+        let Bucket(ways) = buckets.get(usize::try_from((hash >> u16::BITS) % buckets.len() as u64).ok()?)?;
         let tag = AccessEntry::unpack(hash).tag;
-        let entries = || cells.iter().map(|cell| (cell, AccessEntry::unpack(cell.load(Ordering::Relaxed))));
+        let entries = || ways.iter().map(|way| (way, AccessEntry::unpack(way.load(Ordering::Relaxed))));
         entries().find(|(_, entry)| entry.tag == tag).or_else(|| {
             let (oldest, _) = entries().min_by_key(|(_, entry)| (entry.second, entry.reads))?;
             Some((oldest, AccessEntry { tag, ..AccessEntry::default() }))
@@ -123,12 +123,12 @@ impl AccessStats {
 }
 
 impl AccessEntry {
-    fn unpack(cell: u64) -> AccessEntry {
-        let [a, b, c, d, second @ ..] = cell.to_le_bytes();
+    fn unpack(bits: u64) -> AccessEntry {
+        let [a, b, c, d, second @ ..] = bits.to_le_bytes();
         AccessEntry { tag: [a, b], reads: u16::from_le_bytes([c, d]), second: u32::from_le_bytes(second) }
     }
 
-    fn packed(self) -> u64 {
+    fn pack(self) -> u64 {
         u64::from(self.second) << 32 | u64::from(self.reads) << 16 | u64::from(u16::from_le_bytes(self.tag))
     }
 

@@ -39,7 +39,7 @@ const TAG_DELETE_FAMILY: u8 = 4;
 
 /// The offsets of a staged row within the batch's buffers.
 #[derive(Clone, Copy, Debug)]
-struct Staged {
+struct RowOffsets {
     hash: u64,
     may_exist: bool,
     ticket: WriteTicket,
@@ -82,7 +82,7 @@ pub struct Batch {
     data: Vec<u8>,
     /// Long strings, which are stored in parts next to their rows.
     long_strings: Vec<LongString>,
-    staged: Vec<Staged>,
+    staged: Vec<RowOffsets>,
     /// Encoded element patches, for the row cache. The engine receives one row per element instead.
     patches: Vec<u8>,
     /// The position prefixes of deleted rows.
@@ -183,7 +183,17 @@ impl Batch {
             self.put_row(row)
         };
         let (may_exist, ticket) = (false, WriteTicket::default());
-        self.staged.push(Staged { hash, may_exist, ticket, is_patch, at, key_at, key_end, value_at, end });
+        self.staged.push(RowOffsets {
+            hash,
+            may_exist,
+            ticket,
+            is_patch,
+            at,
+            key_at,
+            key_end,
+            value_at,
+            end,
+        });
         self.newest = self.newest.max(row.version.hlc);
         self.put_expiry_entry(row);
     }
@@ -195,13 +205,13 @@ impl Batch {
     }
 
     /// The buffer that holds staged rows of this kind.
-    fn bytes_of(&self, is_patch: bool) -> &[u8] {
+    fn buffer_for(&self, is_patch: bool) -> &[u8] {
         if is_patch { &self.patches } else { &self.data }
     }
 
     /// Overwrites the row of the same version with `swept`, and adds an expiry index entry if a later sweep
     /// is needed. [`Batch::staged`] does not return the row, because the cache is updated separately.
-    pub(crate) fn sweep(&mut self, swept: &Row<'_>) {
+    pub(crate) fn put_swept(&mut self, swept: &Row<'_>) {
         self.data.push(TAG_PUT);
         put_varint(&mut self.data, row_key_bytes(swept));
         put_row_key(&mut self.data, swept);
@@ -220,7 +230,7 @@ impl Batch {
 
     /// Adds a hint that node `target` missed a write of `key` with timestamp `missed`. Replaces an earlier
     /// hint for that key.
-    pub(crate) fn hint(&mut self, target: u64, key: KeyRef<'_>, missed: Hlc, sequence: u64) {
+    pub(crate) fn put_hint(&mut self, target: u64, key: KeyRef<'_>, missed: Hlc, sequence: u64) {
         self.begin_put(Family::Hints, hints::key_bytes(key));
         hints::put_key(&mut self.data, target, key);
         put_varint(&mut self.data, hints::VALUE_BYTES);
@@ -229,7 +239,7 @@ impl Batch {
     }
 
     /// Records that a hint for `key` was dropped, and marks the key's slot for repair.
-    pub fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version) {
+    pub fn record_dropped_hint(&mut self, key: KeyRef<'_>, missed: Version) {
         self.mark_for_repair(key.slot(), missed.hlc);
         self.hints_dropped += 1;
     }
@@ -237,7 +247,7 @@ impl Batch {
     /// Marks `slot` for repair: some node missed a write with a timestamp up to `missed`, and no hint
     /// identifies the key.
     pub(crate) fn mark_for_repair(&mut self, slot: Slot, missed: Hlc) {
-        self.put_meta(&hints::mark_name(slot), &missed.0.to_be_bytes());
+        self.put_meta(&hints::repair_mark_name(slot), &missed.0.to_be_bytes());
         self.repair_marks.push(slot);
     }
 
@@ -273,7 +283,7 @@ impl Batch {
         self.staged.clear();
         self.patches.clear();
         self.patches.shrink_to(RETAINED_BYTES_MAX);
-        self.staged.shrink_to(RETAINED_BYTES_MAX / size_of::<Staged>());
+        self.staged.shrink_to(RETAINED_BYTES_MAX / size_of::<RowOffsets>());
         self.deleted.clear();
         self.deleted.shrink_to(RETAINED_BYTES_MAX / size_of::<u32>());
         self.hints.clear();
@@ -339,7 +349,7 @@ impl Batch {
         let put = self
             .staged
             .iter()
-            .filter_map(|staged| prefix_of(self.bytes_of(staged.is_patch).get(staged.key_at..)?));
+            .filter_map(|staged| prefix_of(self.buffer_for(staged.is_patch).get(staged.key_at..)?));
         put.chain(self.deleted.iter().copied())
     }
 
@@ -372,7 +382,7 @@ impl Batch {
     }
 
     /// Registers each row in `cache` as in flight.
-    pub(crate) fn begin(&mut self, cache: &RowCache) {
+    pub(crate) fn begin_in_cache(&mut self, cache: &RowCache) {
         for staged in &mut self.staged {
             staged.may_exist = cache.may_contain(staged.hash);
         }
@@ -392,7 +402,7 @@ impl Batch {
         chunk_size: usize,
     ) -> (&mut Vec<u8>, impl Iterator<Item = impl Iterator<Item = StagedRow<'_>> + Clone>) {
         let (data, patches) = (&self.data, &self.patches);
-        let row = move |staged: &Staged| {
+        let row = move |staged: &RowOffsets| {
             let data = if staged.is_patch { patches } else { data };
             let key = data.get(staged.key_at..staged.key_end).unwrap_or_default();
             let value = data.get(staged.value_at..staged.end).unwrap_or_default();

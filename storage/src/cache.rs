@@ -48,7 +48,7 @@ use parking_lot::{Mutex, MutexGuard};
 use self::entry::{Entry, encode_row, merge_into, put_entry_key};
 use self::group::{GROUPS_PER_STRIPE, Group, GroupLocation, STRIPES};
 use self::key_filter::KeyFilter;
-use self::loading::Loading;
+use self::loading::CurrentLoad;
 use crate::elements::ElementKind;
 use crate::key::KeyRef;
 use crate::key_counts::ExpiryTransition;
@@ -60,11 +60,11 @@ use crate::visibility::Visibility;
 /// Fixed cost of an entry: its table bucket at the typical load factor, and the allocation header.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// An entry may use at most 1/N of a stripe's budget.
-const ENTRY_SHARE_MAX: usize = 8;
+const ENTRY_BUDGET_DIVISOR: usize = 8;
 /// Collection elements have a separate budget: this multiple of the budget for everything else.
-const ELEMENTS_SHARE: usize = 1;
+const ELEMENTS_FACTOR: usize = 1;
 /// The Bloom filter gets 1/N of the cache's bytes.
-const KEY_FILTER_SHARE: usize = 32;
+const KEY_FILTER_DIVISOR: usize = 32;
 
 /// Number of keys prefetched at a time: roughly the number of memory loads that a CPU can have outstanding.
 pub const PREFETCH_KEYS_MAX: usize = 16;
@@ -77,9 +77,9 @@ pub(crate) struct RowCache {
     key_filter: KeyFilter,
     absent: AtomicU64,
     /// Total bytes of elements in all stripes.
-    elements: AtomicUsize,
-    elements_max: usize,
-    loading: Loading,
+    elements_bytes: AtomicUsize,
+    elements_bytes_max: usize,
+    loading: CurrentLoad,
     /// Whether a large collection is being loaded.
     is_loading: AtomicBool,
 }
@@ -116,7 +116,7 @@ struct Stripe {
     bytes: usize,
     bytes_max: usize,
     /// Bytes of elements. They are accounted separately because one collection may exceed a stripe's budget.
-    elements: usize,
+    elements_bytes: usize,
     /// The CLOCK hand: the next bucket that eviction examines.
     hand: usize,
     hits: u64,
@@ -132,7 +132,7 @@ impl RowCache {
                 table: HashTable::new(),
                 bytes: 0,
                 bytes_max: bytes_max / STRIPES,
-                elements: 0,
+                elements_bytes: 0,
                 hand: 0,
                 hits: 0,
                 misses: 0,
@@ -141,11 +141,11 @@ impl RowCache {
         RowCache {
             stripes: std::iter::repeat_with(stripe).take(STRIPES).collect(),
             groups: std::iter::repeat_with(|| Group::new(mark)).take(STRIPES * GROUPS_PER_STRIPE).collect(),
-            key_filter: KeyFilter::new(bytes_max / KEY_FILTER_SHARE),
+            key_filter: KeyFilter::new(bytes_max / KEY_FILTER_DIVISOR),
             absent: AtomicU64::default(),
-            elements: AtomicUsize::default(),
-            elements_max: bytes_max * ELEMENTS_SHARE,
-            loading: Loading::default(),
+            elements_bytes: AtomicUsize::default(),
+            elements_bytes_max: bytes_max * ELEMENTS_FACTOR,
+            loading: CurrentLoad::default(),
             is_loading: AtomicBool::default(),
         }
     }
@@ -192,8 +192,8 @@ impl RowCache {
         }
         let byte = |bytes: &[u8], at| usize::from(bytes.get(at).copied().unwrap_or(0));
         let prefetch = |Entry { bytes, collection, .. }: &Entry| {
-            let counts = Arc::strong_count(bytes) ^ collection.as_ref().map_or(0, Arc::strong_count);
-            counts ^ byte(bytes, bytes.len() / 2) ^ byte(bytes, bytes.len().wrapping_sub(1))
+            let ref_counts = Arc::strong_count(bytes) ^ collection.as_ref().map_or(0, Arc::strong_count);
+            ref_counts ^ byte(bytes, bytes.len() / 2) ^ byte(bytes, bytes.len().wrapping_sub(1))
         };
         let checksum = entries.iter().zip(hashes).fold(0, |sum, (entry, hash)| {
             // A key without an entry will be looked up in the Bloom filter next.
@@ -235,10 +235,10 @@ impl RowCache {
     /// [`RowCache::may_contain`].
     pub(crate) fn begin(&self, hash: u64, may_exist: bool) -> WriteTicket {
         let group = &self.groups[GroupLocation::of(hash).group];
-        let at = group.started.fetch_add(1, Ordering::SeqCst) + 1;
-        let is_sole_writer = group.finished.load(Ordering::SeqCst) + 1 == at;
+        let started = group.started.fetch_add(1, Ordering::SeqCst) + 1;
+        let is_sole_writer = group.finished.load(Ordering::SeqCst) + 1 == started;
         let is_first = !may_exist && !self.key_filter.insert(hash) && self.key_filter.is_complete();
-        WriteTicket { is_first, sole_writer_at: is_sole_writer.then_some(at) }
+        WriteTicket { is_first, sole_writer_at: is_sole_writer.then_some(started) }
     }
 
     /// Whether the Bloom filter contains `hash`, for [`RowCache::begin`]. Call it for all rows of a batch
@@ -269,19 +269,19 @@ impl RowCache {
         let is_newest = is_above_mark && started == finished && row.cell == Cell::Register;
         let is_complete_record = is_newest || ticket.is_first && ticket.sole_writer_at == Some(started);
         let merge = |stripe: &mut Stripe| stripe.merge(hash, row, is_complete_record, visibility, scratch);
-        let change = self.with_element_accounting(&mut stripe, merge);
+        let transition = self.with_element_accounting(&mut stripe, merge);
         if self.is_loading.load(Ordering::Relaxed) {
             self.try_insert_loaded(&mut stripe, &location);
         }
-        let change = change.unwrap_or_else(|| ExpiryTransition {
+        let transition = transition.unwrap_or_else(|| ExpiryTransition {
             before: ticket.is_first.then_some(EffectiveExpiry::ABSENT),
             after: EffectiveExpiry::from_row(row, visibility.flush_version(row.key.db)),
         });
-        (change.before != Some(change.after)).then_some(change)
+        (transition.before != Some(transition.after)).then_some(transition)
     }
 
     /// Like [`RowCache::finish`], for a register row that is too long to cache. Removes the key's entry.
-    pub(crate) fn finish_long(
+    pub(crate) fn finish_long_string(
         &self,
         hash: u64,
         ticket: WriteTicket,
@@ -373,23 +373,24 @@ impl RowCache {
 
     /// The size of the largest collection worth loading, in bytes. Leaves headroom for growth.
     pub(crate) fn loaded_bytes_max(&self) -> usize {
-        self.elements_max / 4 * 3
+        self.elements_bytes_max / 4 * 3
     }
 
     /// Runs `work` on a stripe and updates the total size of elements. If the total exceeds its budget,
     /// evicts collections that were not used recently.
     fn with_element_accounting<R>(&self, stripe: &mut Stripe, work: impl FnOnce(&mut Stripe) -> R) -> R {
-        let before = stripe.elements;
+        let before = stripe.elements_bytes;
         let result = work(stripe);
-        if before == 0 && stripe.elements == 0 {
+        if before == 0 && stripe.elements_bytes == 0 {
             return result;
         }
-        let total = self.elements.fetch_add(stripe.elements.wrapping_sub(before), Ordering::Relaxed);
-        let total = total.wrapping_add(stripe.elements.wrapping_sub(before));
-        if total > self.elements_max && stripe.elements > self.elements_max / STRIPES {
-            let before = stripe.elements;
+        let total =
+            self.elements_bytes.fetch_add(stripe.elements_bytes.wrapping_sub(before), Ordering::Relaxed);
+        let total = total.wrapping_add(stripe.elements_bytes.wrapping_sub(before));
+        if total > self.elements_bytes_max && stripe.elements_bytes > self.elements_bytes_max / STRIPES {
+            let before = stripe.elements_bytes;
             stripe.evict_collections();
-            self.elements.fetch_sub(before - stripe.elements, Ordering::Relaxed);
+            self.elements_bytes.fetch_sub(before - stripe.elements_bytes, Ordering::Relaxed);
         }
         result
     }
@@ -435,29 +436,29 @@ impl Stripe {
         };
         if matches!(row.cell, Cell::Patch | Cell::Element { .. }) {
             let before = entry.elements_bytes();
-            let change = elements::merge(entry, row, visibility);
+            let transition = elements::merge(entry, row, visibility);
             let after = entry.elements_bytes();
-            self.elements = self.elements - before + after;
+            self.elements_bytes = self.elements_bytes - before + after;
             // Evict a collection that outgrows the whole cache, even a hot one, if its elements can be read
             // by name. A command that needs all elements loads the collection despite this limit, and it then
             // stays cached while in use.
             let kind = || entry.collection.as_ref().and_then(|collection| collection.elements().kind());
-            if (before..after).contains(&(self.bytes_max * STRIPES * ELEMENTS_SHARE))
+            if (before..after).contains(&(self.bytes_max * STRIPES * ELEMENTS_FACTOR))
                 && matches!(kind(), Some(ElementKind::Hash | ElementKind::Set | ElementKind::SortedSet))
             {
                 self.remove(hash, row.key);
             }
-            return Some(change);
+            return Some(transition);
         }
         let before = entry.elements_bytes();
-        let old = entry.size();
-        let Some(change) = merge_into(entry, row, visibility, scratch) else {
+        let old_size = entry.size();
+        let Some(transition) = merge_into(entry, row, visibility, scratch) else {
             return Some(ExpiryTransition::NONE);
         };
-        let new = scratch.len() + ENTRY_OVERHEAD_BYTES;
-        if new > self.bytes_max / ENTRY_SHARE_MAX {
+        let new_size = scratch.len() + ENTRY_OVERHEAD_BYTES;
+        if new_size > self.bytes_max / ENTRY_BUDGET_DIVISOR {
             self.remove(hash, row.key);
-            return Some(change);
+            return Some(transition);
         }
         match Arc::get_mut(&mut entry.bytes) {
             Some(bytes) if bytes.len() == scratch.len() => bytes.copy_from_slice(scratch),
@@ -465,17 +466,17 @@ impl Stripe {
         }
         if let Some(collection) = &entry.collection {
             // The register supersedes all elements that are not newer.
-            let above = collection.elements().above(entry.record_base());
-            entry.collection = (!above.is_empty()).then(|| Arc::new(Collection::from(above)));
-            self.elements = self.elements - before + entry.elements_bytes();
+            let remaining = collection.elements().newer_than(entry.record_base());
+            entry.collection = (!remaining.is_empty()).then(|| Arc::new(Collection::from(remaining)));
+            self.elements_bytes = self.elements_bytes - before + entry.elements_bytes();
         }
-        self.bytes = self.bytes - old + new;
+        self.bytes = self.bytes - old_size + new_size;
         self.evict();
-        Some(change)
+        Some(transition)
     }
 
     fn fits(&self, key: KeyRef<'_>, record_bytes: usize) -> bool {
-        1 + key.key.len() + record_bytes + ENTRY_OVERHEAD_BYTES <= self.bytes_max / ENTRY_SHARE_MAX
+        1 + key.key.len() + record_bytes + ENTRY_OVERHEAD_BYTES <= self.bytes_max / ENTRY_BUDGET_DIVISOR
     }
 
     /// Inserts an entry of `bytes`, unless the key already has one.
@@ -492,7 +493,7 @@ impl Stripe {
             self.table.entry(hash, |entry| entry.has_key(key), |entry| entry.hash)
         {
             let entry = Entry { hash, bytes: Arc::from(bytes), start, visited: false, collection };
-            self.elements += entry.elements_bytes();
+            self.elements_bytes += entry.elements_bytes();
             vacant.insert(entry);
             self.bytes += entry_bytes;
             self.evict();
@@ -503,21 +504,21 @@ impl Stripe {
         if let Ok(occupied) = self.table.find_entry(hash, |entry| entry.has_key(key)) {
             let (entry, _) = occupied.remove();
             self.bytes -= entry.size();
-            self.elements -= entry.elements_bytes();
+            self.elements_bytes -= entry.elements_bytes();
         }
     }
 
     /// Evicts the entries with elements that were not looked up since the previous call.
     fn evict_collections(&mut self) {
-        let (mut bytes, mut elements) = (0, 0);
+        let (mut bytes, mut elements_bytes) = (0, 0);
         self.table.retain(|entry| {
             let is_retained = entry.collection.is_none() || std::mem::take(&mut entry.visited);
             if !is_retained {
-                (bytes, elements) = (bytes + entry.size(), elements + entry.elements_bytes());
+                (bytes, elements_bytes) = (bytes + entry.size(), elements_bytes + entry.elements_bytes());
             }
             is_retained
         });
-        (self.bytes, self.elements) = (self.bytes - bytes, self.elements - elements);
+        (self.bytes, self.elements_bytes) = (self.bytes - bytes, self.elements_bytes - elements_bytes);
     }
 
     fn sweep(&mut self, hash: u64, swept: &Row<'_>) -> bool {
@@ -526,16 +527,16 @@ impl Stripe {
         if record.base() != swept.version {
             return false;
         }
-        if !record.is_plain() {
+        if !record.is_register_only() {
             self.remove(hash, swept.key);
             return true;
         }
-        let old = entry.size();
+        let old_size = entry.size();
         let mut bytes = Vec::new();
         put_entry_key(&mut bytes, swept.key);
         encode_row(swept, &mut bytes);
         entry.bytes = Arc::from(bytes);
-        self.bytes = self.bytes - old + entry.size();
+        self.bytes = self.bytes - old_size + entry.size();
         true
     }
 
@@ -548,7 +549,7 @@ impl Stripe {
                 Some(entry) if entry.visited => entry.visited = false,
                 Some(entry) => {
                     self.bytes -= entry.size();
-                    self.elements -= entry.elements_bytes();
+                    self.elements_bytes -= entry.elements_bytes();
                     if let Ok(occupied) = self.table.get_bucket_entry(self.hand) {
                         occupied.remove();
                     }

@@ -109,15 +109,15 @@ mod tests {
     use super::*;
     use crate::version::Hlc;
 
-    fn changes(clocks: std::ops::Range<u64>) -> impl Iterator<Item = KeyChange> {
-        clocks.map(|clock| KeyChange {
+    fn changes(timestamps: std::ops::Range<u64>) -> impl Iterator<Item = KeyChange> {
+        timestamps.map(|hlc| KeyChange {
             db: 0,
             key: b"k".to_vec(),
-            version: Version { hlc: Hlc(clock), node: 1 },
+            version: Version { hlc: Hlc(hlc), node: 1 },
         })
     }
 
-    fn polled_clocks(log: &ChangeLog, from: u64) -> Option<Vec<u64>> {
+    fn polled_timestamps(log: &ChangeLog, from: u64) -> Option<Vec<u64>> {
         log.since(from).changes.map(|changes| changes.iter().map(|change| change.version.hlc.0).collect())
     }
 
@@ -127,11 +127,14 @@ mod tests {
         log.add(changes(0..5));
         let KeyChanges { next, .. } = log.since(0);
         log.add(changes(5..8));
-        assert_eq!(polled_clocks(&log, next), Some(vec![5, 6, 7]));
-        assert_eq!(polled_clocks(&log, next + 2), Some(vec![7]));
-        assert_eq!((polled_clocks(&log, next + 3), polled_clocks(&log, next + 4)), (Some(vec![]), None));
+        assert_eq!(polled_timestamps(&log, next), Some(vec![5, 6, 7]));
+        assert_eq!(polled_timestamps(&log, next + 2), Some(vec![7]));
+        assert_eq!(
+            (polled_timestamps(&log, next + 3), polled_timestamps(&log, next + 4)),
+            (Some(vec![]), None)
+        );
         log.invalidate();
-        assert_eq!(polled_clocks(&log, next + 3), None);
+        assert_eq!(polled_timestamps(&log, next + 3), None);
     }
 
     #[test]
@@ -139,7 +142,10 @@ mod tests {
         let log = ChangeLog::default();
         let KeyChanges { next, .. } = log.since(0);
         log.add(changes(0..3).map(|change| KeyChange { key: vec![0; KEY_BYTES_MAX / 2], ..change }));
-        assert_eq!((polled_clocks(&log, next), polled_clocks(&log, next + 1)), (None, Some(vec![1, 2])));
+        assert_eq!(
+            (polled_timestamps(&log, next), polled_timestamps(&log, next + 1)),
+            (None, Some(vec![1, 2]))
+        );
     }
 
     #[test]
@@ -147,13 +153,13 @@ mod tests {
         let (log, limit) = (ChangeLog::default(), CHANGES_MAX as u64);
         let KeyChanges { next, .. } = log.since(0);
         log.add(changes(0..limit));
-        assert_eq!(polled_clocks(&log, next).unwrap().len(), CHANGES_MAX);
+        assert_eq!(polled_timestamps(&log, next).unwrap().len(), CHANGES_MAX);
         log.add(changes(0..1));
-        assert_eq!(polled_clocks(&log, next), None);
+        assert_eq!(polled_timestamps(&log, next), None);
         let KeyChanges { next, .. } = log.since(next);
         log.add(changes(0..limit + 1));
         log.add(changes(0..1));
         assert!(log.log.lock().changes.is_empty(), "recording stops when the log is no longer polled");
-        assert_eq!(polled_clocks(&log, next + limit + 1), None);
+        assert_eq!(polled_timestamps(&log, next + limit + 1), None);
     }
 }

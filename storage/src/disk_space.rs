@@ -11,19 +11,19 @@ use parking_lot::Mutex;
 
 /// The default reserve is 1/N of the disk, capped at `RESERVE_BYTES_MAX`: enough for a flush and a
 /// compaction.
-const RESERVE_SHARE: u64 = 10;
+const RESERVE_DIVISOR: u64 = 10;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 /// Hysteresis: a full disk accepts rows again once the free space exceeds the reserve by 1/N, so that the
 /// state does not flip with each flush.
-const HYSTERESIS_SHARE: u64 = 4;
+const HYSTERESIS_DIVISOR: u64 = 4;
 /// An engine that ran out of space is reopened once 1/N of the reserve is free. Reopening flushes its log to
 /// SST files.
-const REOPEN_SHARE: u64 = 8;
+const REOPEN_DIVISOR: u64 = 8;
 /// The operator is warned while the free space is below this multiple of the reserve.
-const LOW_RESERVES: u64 = 2;
+const LOW_SPACE_FACTOR: u64 = 2;
 /// Free space is checked again after writing 1/N of the space above the reserve. The margin is needed because
 /// a row is written to both the log and an SST file, and a compaction may be running.
-const CHECK_SHARE: u64 = 4;
+const CHECK_DIVISOR: u64 = 4;
 /// Minimum number of bytes written between two checks.
 const CHECK_BYTES_MIN: u64 = 64 << 10;
 
@@ -57,20 +57,20 @@ pub struct DiskStats {
 impl DiskStats {
     /// Whether the disk is full or nearly so: less than twice the reserve is free.
     pub fn is_low(&self) -> bool {
-        self.size > 0 && (self.is_full || self.free < self.reserve.saturating_mul(LOW_RESERVES))
+        self.size > 0 && (self.is_full || self.free < self.reserve.saturating_mul(LOW_SPACE_FACTOR))
     }
 
     /// Whether there is enough free space to reopen an engine that ran out of it.
     pub(crate) fn has_space_to_reopen(&self) -> bool {
-        self.free > self.reserve / REOPEN_SHARE
+        self.free > self.reserve / REOPEN_DIVISOR
     }
 
     /// The state that follows `self` after measuring `space`.
     fn next(&self, space: DiskSpace, reserve: u64) -> DiskStats {
         let DiskSpace { size, free } = space;
-        let reserve = if reserve == 0 { (size / RESERVE_SHARE).min(RESERVE_BYTES_MAX) } else { reserve };
+        let reserve = if reserve == 0 { (size / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX) } else { reserve };
         let required =
-            if self.is_full { reserve.saturating_add(reserve / HYSTERESIS_SHARE) } else { reserve };
+            if self.is_full { reserve.saturating_add(reserve / HYSTERESIS_DIVISOR) } else { reserve };
         DiskStats { size, free, reserve, is_full: free < required }
     }
 }
@@ -103,8 +103,8 @@ impl SpaceMonitor {
         let mut latest = self.latest.lock();
         *latest = latest.next(space, reserve.unwrap_or(latest.reserve));
         self.is_full.store(latest.is_full || self.is_out_of_space(), Ordering::Release);
-        let above = latest.free.saturating_sub(latest.reserve);
-        let next = self.written.load(Ordering::Relaxed) + (above / CHECK_SHARE).max(CHECK_BYTES_MIN);
+        let headroom = latest.free.saturating_sub(latest.reserve);
+        let next = self.written.load(Ordering::Relaxed) + (headroom / CHECK_DIVISOR).max(CHECK_BYTES_MIN);
         self.next_check_at.store(next, Ordering::Relaxed);
         *latest
     }

@@ -27,7 +27,7 @@ use crate::version::{Hlc, UnixMillis, Version};
 pub(crate) use bucket_digests::BucketDigestsBuilder;
 pub use bucket_digests::{BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX};
 pub use chunks::{CHUNK_BYTES, ChunkedString};
-use element::Scored;
+use element::ScoredMember;
 pub use element::{Element, score_key};
 pub use id::{ElementId, ElementKind};
 pub(crate) use patch::take_content;
@@ -39,7 +39,7 @@ pub use watermarks::{LIST_MIDDLE, ListSide, outer_position};
 
 /// The expiry of a collection.
 #[derive(Clone, Copy, Debug)]
-struct Deadline {
+struct StoredExpiry {
     at: UnixMillis,
     /// The same time, encoded as in its row.
     content: [u8; 8],
@@ -53,7 +53,7 @@ pub struct Elements {
     /// Tombstones, by ID.
     tombstones: Sequence<(ElementId, Version)>,
     /// Score index. Built when the set grows large, or on first use.
-    by_score: OnceLock<Sequence<Scored>>,
+    by_score: OnceLock<Sequence<ScoredMember>>,
     /// A bulk load is in progress, and builds the score index at its end.
     is_bulk_loading: bool,
     /// Number of live elements, by kind.
@@ -61,9 +61,9 @@ pub struct Elements {
     /// Trim watermarks, by ID.
     watermarks: Sequence<TrimWatermark>,
     /// The row that sets or removes the key's expiry, and so overrides the register's.
-    deadline: Option<(Version, Option<Deadline>)>,
+    expiry_override: Option<(Version, Option<StoredExpiry>)>,
     /// Sum of the hashes of the live elements.
-    sum: u64,
+    hash_sum: u64,
     newest: Version,
     /// Lower bound on the row versions.
     oldest: Version,
@@ -77,8 +77,8 @@ pub struct Elements {
 /// Equal if the rows are equal.
 impl PartialEq for Elements {
     fn eq(&self, other: &Elements) -> bool {
-        let summaries_match =
-            (self.sum, self.newest, self.omitted_kinds) == (other.sum, other.newest, other.omitted_kinds);
+        let summaries_match = (self.hash_sum, self.newest, self.omitted_kinds)
+            == (other.hash_sum, other.newest, other.omitted_kinds);
         summaries_match && self.rows().eq(other.rows())
     }
 }
@@ -99,7 +99,7 @@ impl Elements {
             return false;
         }
         if id == ElementId::EXPIRY {
-            return self.put_deadline(version, content);
+            return self.put_expiry(version, content);
         }
         if id.kind == ElementKind::Metadata {
             return self.put_watermark(id, version, content);
@@ -159,12 +159,13 @@ impl Elements {
         true
     }
 
-    fn put_deadline(&mut self, version: Version, content: Option<&[u8]>) -> bool {
-        if self.deadline.is_some_and(|(existing, _)| existing >= version) {
+    fn put_expiry(&mut self, version: Version, content: Option<&[u8]>) -> bool {
+        if self.expiry_override.is_some_and(|(existing, _)| existing >= version) {
             return false;
         }
-        let deadline = |content: [u8; 8]| Deadline { at: UnixMillis(u64::from_be_bytes(content)), content };
-        self.deadline = Some((version, content.and_then(|content| content.try_into().ok()).map(deadline)));
+        let decode = |content: [u8; 8]| StoredExpiry { at: UnixMillis(u64::from_be_bytes(content)), content };
+        self.expiry_override =
+            Some((version, content.and_then(|content| content.try_into().ok()).map(decode)));
         self.update_version_bounds(version);
         true
     }
@@ -201,7 +202,7 @@ impl Elements {
             return;
         }
         if let Some(by_score) = self.by_score.get_mut() {
-            by_score.put(Scored(element));
+            by_score.put(ScoredMember(element));
         } else if !self.is_bulk_loading && self.len(ElementKind::SortedSet) >= SCORE_INDEX_MEMBERS_MIN {
             self.score_index();
         }
@@ -219,12 +220,12 @@ impl Elements {
         if let Some(count) = self.counts.get_mut(previous.id.kind as usize) {
             *count -= 1;
         }
-        self.sum = self.sum.wrapping_sub(hash_element(previous.id, previous.version));
+        self.hash_sum = self.hash_sum.wrapping_sub(hash_element(previous.id, previous.version));
         self.bytes -= ELEMENT_BYTES + previous.content.len();
         if previous.id.kind == ElementKind::SortedSet
             && let Some(by_score) = self.by_score.get_mut()
         {
-            by_score.remove(&Scored(previous));
+            by_score.remove(&ScoredMember(previous));
         }
     }
 
@@ -233,54 +234,54 @@ impl Elements {
         if let Some(count) = self.counts.get_mut(id.kind as usize) {
             *count += 1;
         }
-        self.sum = self.sum.wrapping_add(hash_element(id, version));
+        self.hash_sum = self.hash_sum.wrapping_add(hash_element(id, version));
         self.bytes += ELEMENT_BYTES + content.len();
     }
 
     /// Adds a row to the counts and the digest without storing it, for a
     /// [summary](crate::read::large::LargeKeyReader::summary). Call it at most once per `id`.
-    pub(crate) fn count(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) {
+    pub(crate) fn add_to_summary(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) {
         self.update_version_bounds(version);
         content.into_iter().for_each(|content| self.add_to_totals(id, version, content));
     }
 
     /// Like [`Elements::newer_than`], but borrows in the common case that no row is at or below `base`.
-    pub(crate) fn since(&self, base: Version) -> Cow<'_, Elements> {
+    pub(crate) fn borrow_newer_than(&self, base: Version) -> Cow<'_, Elements> {
         if base <= self.base || self.oldest > base {
             Cow::Borrowed(self)
         } else {
-            Cow::Owned(self.above(base))
+            Cow::Owned(self.newer_than(base))
         }
     }
 
     /// Returns a copy without the rows at or below `base`. The copy also ignores such rows in later merges.
     #[must_use]
-    pub fn above(&self, base: Version) -> Elements {
+    pub fn newer_than(&self, base: Version) -> Elements {
         if base <= self.base || self.oldest > base {
             return Elements { base: base.max(self.base), ..self.clone() };
         }
-        let mut above = Elements { base, omitted_kinds: self.omitted_kinds, ..Elements::default() };
+        let mut newer = Elements { base, omitted_kinds: self.omitted_kinds, ..Elements::default() };
         if self.newest <= base {
-            return above;
+            return newer;
         }
-        above.live = self.live.iter_from(0).filter(|element| element.version > base).cloned().collect();
+        newer.live = self.live.iter_from(0).filter(|element| element.version > base).cloned().collect();
         for element in self.live.iter_from(0).filter(|element| element.version > base) {
-            above.add_to_totals(element.id, element.version, &element.content);
+            newer.add_to_totals(element.id, element.version, &element.content);
         }
-        above.tombstones =
+        newer.tombstones =
             self.tombstones.iter_from(0).filter(|(_, version)| *version > base).copied().collect();
-        above.bytes += above.tombstones.len() * (ELEMENT_BYTES / 2);
-        above.watermarks =
+        newer.bytes += newer.tombstones.len() * (ELEMENT_BYTES / 2);
+        newer.watermarks =
             self.watermarks.iter_from(0).filter(|watermark| watermark.version > base).cloned().collect();
-        above.deadline = self.deadline.filter(|(version, _)| *version > base);
-        (above.oldest, above.newest) = (base, self.newest);
-        above
+        newer.expiry_override = self.expiry_override.filter(|(version, _)| *version > base);
+        (newer.oldest, newer.newest) = (base, self.newest);
+        newer
     }
 
     /// Drops all rows at or below `base`, and ignores such rows in later merges.
     pub fn raise_base(&mut self, base: Version) {
         if base > self.base {
-            *self = self.above(base);
+            *self = self.newer_than(base);
         }
     }
 
@@ -351,8 +352,12 @@ impl Elements {
         if self.counts == [0; ElementKind::COUNT] && self.omitted_kinds == 0 {
             return if self.is_empty() { 0 } else { mix(mix(1, self.newest.hlc.0), self.newest.node) };
         }
-        let sum = if self.omitted_kinds == 0 { self.sum } else { mix(self.sum, self.omitted_kinds.into()) };
-        self.deadline.map_or(sum, |(version, _)| mix(mix(sum, version.hlc.0), version.node))
+        let hash_sum = if self.omitted_kinds == 0 {
+            self.hash_sum
+        } else {
+            mix(self.hash_sum, self.omitted_kinds.into())
+        };
+        self.expiry_override.map_or(hash_sum, |(version, _)| mix(mix(hash_sum, version.hlc.0), version.node))
     }
 
     /// Approximate memory usage.
@@ -367,13 +372,13 @@ impl Elements {
 
     /// The collection's expiry time.
     pub fn expiry(&self) -> Option<UnixMillis> {
-        self.deadline().flatten()
+        self.expiry_override().flatten()
     }
 
     /// The expiry that was set after the register was written, if any. It also applies to a string.
     /// `Some(None)` means that the expiry was removed.
-    pub(crate) fn deadline(&self) -> Option<Option<UnixMillis>> {
-        self.deadline.map(|(_, deadline)| deadline.map(|deadline| deadline.at))
+    pub(crate) fn expiry_override(&self) -> Option<Option<UnixMillis>> {
+        self.expiry_override.map(|(_, expiry)| expiry.map(|expiry| expiry.at))
     }
 
     /// The IDs of the live elements.
@@ -404,7 +409,7 @@ impl Elements {
 
     /// The sorted set member at zero-based `rank`, ordered by score and name.
     pub fn nth_by_score(&self, rank: usize) -> Option<&Element> {
-        self.score_index().nth(rank).map(|Scored(member)| member)
+        self.score_index().nth(rank).map(|ScoredMember(member)| member)
     }
 
     /// The elements of `kind` in ID order, starting at `rank`.
@@ -420,13 +425,13 @@ impl Elements {
 
     /// The sorted set members ordered by score and name, starting at `rank`.
     pub fn by_score(&self, rank: usize) -> impl Iterator<Item = &Element> + Clone {
-        self.score_index().iter_from(rank).map(|Scored(member)| member)
+        self.score_index().iter_from(rank).map(|ScoredMember(member)| member)
     }
 
-    fn score_index(&self) -> &Sequence<Scored> {
+    fn score_index(&self) -> &Sequence<ScoredMember> {
         self.by_score.get_or_init(|| {
-            let members = self.iter(ElementKind::SortedSet, 0).cloned().map(Scored);
-            let mut members: Vec<(u64, Scored)> =
+            let members = self.iter(ElementKind::SortedSet, 0).cloned().map(ScoredMember);
+            let mut members: Vec<(u64, ScoredMember)> =
                 members.map(|member| (member.interpolation_key(), member)).collect();
             members.sort_unstable();
             members.into_iter().map(|(_, member)| member).collect()
@@ -451,7 +456,7 @@ impl Elements {
 
     /// Number of leading sorted set members, ordered by score and name, for which `is_before` holds.
     pub fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
-        self.score_index().partition_point(|Scored(member)| is_before(member.score(), member.name()))
+        self.score_index().partition_point(|ScoredMember(member)| is_before(member.score(), member.name()))
     }
 
     /// All rows, in the form that [`Elements::put`] accepts.
@@ -465,20 +470,20 @@ impl Elements {
 
     /// The collection-wide rows: the expiry and the trim watermarks.
     fn metadata_rows(&self) -> impl Iterator<Item = (ElementId, Version, Option<&[u8]>)> {
-        let deadline = self
-            .deadline
+        let expiry = self
+            .expiry_override
             .iter()
             .map(|(version, at)| (ElementId::EXPIRY, *version, at.as_ref().map(|at| &at.content[..])));
         let watermarks = self.watermarks.iter_from(0);
         let watermarks =
             watermarks.map(|watermark| (watermark.id, watermark.version, Some(&watermark.content[..])));
-        deadline.chain(watermarks)
+        expiry.chain(watermarks)
     }
 
     /// The version of the element or tombstone at `id`, if there is one.
     pub fn version_of(&self, id: ElementId) -> Option<Version> {
         if id == ElementId::EXPIRY {
-            return self.deadline.as_ref().map(|(version, _)| *version);
+            return self.expiry_override.as_ref().map(|(version, _)| *version);
         }
         if id.kind == ElementKind::Metadata {
             let mut watermarks = self.watermarks.iter_from(0);

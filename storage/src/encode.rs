@@ -190,20 +190,20 @@ pub(crate) fn row_value_bytes(row: &Row<'_>) -> usize {
 
 /// Decodes a row key.
 pub(crate) fn decode_row_key(bytes: &[u8]) -> Result<RowKey<'_>, StorageError> {
-    row_key(bytes).ok_or_else(|| StorageError::corrupt("malformed row key"))
+    parse_row_key(bytes).ok_or_else(|| StorageError::corrupt("malformed row key"))
 }
 
 /// Decodes a row value.
 pub(crate) fn decode_row_value(bytes: &[u8]) -> Result<RowValue<'_>, StorageError> {
-    row_value(bytes).ok_or_else(|| StorageError::corrupt("malformed row value"))
+    parse_row_value(bytes).ok_or_else(|| StorageError::corrupt("malformed row value"))
 }
 
 /// Assembles a row from its decoded key and value. `key` must be the key that the row belongs to.
-pub(crate) fn row_of<'a>(key: KeyRef<'a>, parts: &RowKey<'_>, value: &RowValue<'a>) -> Row<'a> {
-    Row { key, cell: parts.cell, version: parts.version, expiry: value.expiry, body: value.body }
+pub(crate) fn assemble_row<'a>(key: KeyRef<'a>, decoded_key: &RowKey<'_>, value: &RowValue<'a>) -> Row<'a> {
+    Row { key, cell: decoded_key.cell, version: decoded_key.version, expiry: value.expiry, body: value.body }
 }
 
-fn row_key(bytes: &[u8]) -> Option<RowKey<'_>> {
+fn parse_row_key(bytes: &[u8]) -> Option<RowKey<'_>> {
     let (prefix, rest) = bytes.split_first_chunk::<4>()?;
     let (&db, rest) = rest.split_first()?;
     let (key_len, rest) = take_varint(rest)?;
@@ -216,8 +216,8 @@ fn row_key(bytes: &[u8]) -> Option<RowKey<'_>> {
         KIND_PATCH => (Cell::Patch, rest),
         KIND_ELEMENT => {
             let (&kind, rest) = rest.split_first()?;
-            let (at, rest) = rest.split_first_chunk::<16>()?;
-            let id = ElementId { kind: ElementKind::from_code(kind)?, raw: u128::from_be_bytes(*at) };
+            let (raw, rest) = rest.split_first_chunk::<16>()?;
+            let id = ElementId { kind: ElementKind::from_code(kind)?, raw: u128::from_be_bytes(*raw) };
             (Cell::Element { id }, rest)
         }
         KIND_PART => {
@@ -238,7 +238,7 @@ fn row_key(bytes: &[u8]) -> Option<RowKey<'_>> {
     Some(RowKey { prefix: u32::from_be_bytes(*prefix), db, key, cell, part, version, key_bytes })
 }
 
-fn row_value(bytes: &[u8]) -> Option<RowValue<'_>> {
+fn parse_row_value(bytes: &[u8]) -> Option<RowValue<'_>> {
     let (&header, mut rest) = bytes.split_first()?;
     if header & !(BODY_MASK | FLAG_EXPIRY) != 0 {
         return None;
@@ -309,10 +309,10 @@ pub(crate) fn put_expiry_key(out: &mut Vec<u8>, at: UnixMillis, row: &Row<'_>) {
 
 /// Decodes a key of the expiry index.
 pub(crate) fn decode_expiry_key(bytes: &[u8]) -> Result<(UnixMillis, RowKey<'_>), StorageError> {
-    let parts = bytes
+    let decoded = bytes
         .split_first_chunk::<8>()
-        .and_then(|(at, key)| Some((UnixMillis(u64::from_be_bytes(*at)), row_key(key)?)));
-    parts.ok_or_else(|| StorageError::corrupt("malformed key in the expiry index"))
+        .and_then(|(at, key)| Some((UnixMillis(u64::from_be_bytes(*at)), parse_row_key(key)?)));
+    decoded.ok_or_else(|| StorageError::corrupt("malformed key in the expiry index"))
 }
 
 #[cfg(test)]

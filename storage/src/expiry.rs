@@ -35,7 +35,7 @@ impl ExpiryCursor {
 
 /// Returns up to `limit` entries after the index key `after` that are due at `now`, earliest first. Also
 /// returns the index key of the last one, or `after` if there is none.
-pub(crate) fn due(
+pub(crate) fn due_entries(
     engine: &dyn Engine,
     after: Vec<u8>,
     now: UnixMillis,
@@ -45,14 +45,14 @@ pub(crate) fn due(
     if !start.is_empty() {
         start.push(0);
     }
-    let (mut due, mut last) = (Vec::new(), after);
+    let (mut entries, mut last) = (Vec::new(), after);
     let end = now.0.checked_add(1).map(u64::to_be_bytes);
     engine.walk_range(Family::Expiry, &start, end.as_ref().map(|end| &end[..]), &mut |key, _| {
-        if due.len() >= limit {
+        if entries.len() >= limit {
             return Ok(Advance::Stop);
         }
         let (expiry, row) = decode_expiry_key(key)?;
-        due.push(DueEntry {
+        entries.push(DueEntry {
             expiry,
             db: row.db,
             key: row.key.to_vec(),
@@ -63,13 +63,18 @@ pub(crate) fn due(
         last.extend_from_slice(key);
         Ok(Advance::Next)
     })?;
-    Ok((due, last))
+    Ok((entries, last))
 }
 
 /// Appends the index key of `entry`.
-pub(crate) fn put_index_key(out: &mut Vec<u8>, due: &DueEntry) {
-    let key = KeyRef::new(due.db, &due.key);
-    let row =
-        Row { key, cell: due.cell, version: due.version, expiry: Some(due.expiry), body: Body::Tombstone };
-    put_expiry_key(out, due.expiry, &row);
+pub(crate) fn put_index_key(out: &mut Vec<u8>, entry: &DueEntry) {
+    let key = KeyRef::new(entry.db, &entry.key);
+    let row = Row {
+        key,
+        cell: entry.cell,
+        version: entry.version,
+        expiry: Some(entry.expiry),
+        body: Body::Tombstone,
+    };
+    put_expiry_key(out, entry.expiry, &row);
 }

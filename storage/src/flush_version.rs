@@ -27,7 +27,7 @@ impl FlushVersions {
     }
 
     /// Installs `merged`, the result of [`FlushVersions::merged_with`].
-    pub(crate) fn store(&self, merged: Vec<Version>) {
+    pub(crate) fn install(&self, merged: Vec<Version>) {
         self.0.store(Arc::new(merged));
     }
 

@@ -42,7 +42,7 @@ const HEADER_BYTES: usize = 8 + 4 + 1;
 /// Estimated size of a hint beyond its key: the rest of its entry, engine overhead, and its hash in the
 /// index.
 const OVERHEAD_BYTES: u64 = 64;
-const MARK_PREFIX: &str = "storage.mark.";
+const REPAIR_MARK_PREFIX: &str = "storage.mark.";
 
 /// A key for which a node missed writes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -101,7 +101,7 @@ pub struct HintCounts {
 
 /// The progress of a pass of [`crate::Store::expire_hints`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ExpiryPass {
+pub struct HintExpiryPass {
     /// Nodes that no longer own any slot. Their hints are removed regardless of age.
     departed: BTreeSet<u64>,
     /// The key of the last hint examined; initially empty.
@@ -123,13 +123,13 @@ pub(crate) fn key_bytes(key: KeyRef<'_>) -> usize {
     HEADER_BYTES + key.key.len()
 }
 
-pub(crate) fn mark_name(slot: Slot) -> String {
-    format!("{MARK_PREFIX}{slot:05}")
+pub(crate) fn repair_mark_name(slot: Slot) -> String {
+    format!("{REPAIR_MARK_PREFIX}{slot:05}")
 }
 
 /// Decodes an entry into its target and its hint.
 fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Hint), StorageError> {
-    let parts = key.split_first_chunk::<8>().and_then(|(target, rest)| {
+    let decoded = key.split_first_chunk::<8>().and_then(|(target, rest)| {
         let (_prefix, rest) = rest.split_first_chunk::<4>()?;
         let (&db, key) = rest.split_first()?;
         let (missed, sequence) = value.split_first_chunk::<8>()?;
@@ -137,7 +137,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Hint), StorageError> {
             (Hlc(u64::from_be_bytes(*missed)), u64::from_be_bytes(sequence.try_into().ok()?));
         Some((u64::from_be_bytes(*target), Hint { db, key: key.to_vec(), missed, sequence }))
     });
-    parts.ok_or_else(|| StorageError::corrupt("malformed hint"))
+    decoded.ok_or_else(|| StorageError::corrupt("malformed hint"))
 }
 
 /// Up to `limit` hints for `target` in ring order, starting after `after`, or at the first hint if it is
@@ -170,17 +170,24 @@ pub(crate) fn page(
 
 /// The slots marked for repair, ascending, each with the timestamp up to which rows may be missing.
 pub(crate) fn marks(engine: &dyn Engine) -> Result<Vec<(Slot, Hlc)>, StorageError> {
-    let end = mark_name(SLOTS);
+    let end = repair_mark_name(SLOTS);
     let mut marks = Vec::new();
-    engine.walk_range(Family::Meta, MARK_PREFIX.as_bytes(), Some(end.as_bytes()), &mut |name, value| {
-        let slot = name.get(MARK_PREFIX.len()..).and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-        let clock = value.try_into().ok().map(|bytes| Hlc(u64::from_be_bytes(bytes)));
-        let (Some(slot), Some(clock)) = (slot, clock) else {
-            return Err(StorageError::corrupt("malformed repair mark"));
-        };
-        marks.push((slot, clock));
-        Ok(Advance::Next)
-    })?;
+    engine.walk_range(
+        Family::Meta,
+        REPAIR_MARK_PREFIX.as_bytes(),
+        Some(end.as_bytes()),
+        &mut |name, value| {
+            let slot = name
+                .get(REPAIR_MARK_PREFIX.len()..)
+                .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+            let hlc = value.try_into().ok().map(|bytes| Hlc(u64::from_be_bytes(bytes)));
+            let (Some(slot), Some(hlc)) = (slot, hlc) else {
+                return Err(StorageError::corrupt("malformed repair mark"));
+            };
+            marks.push((slot, hlc));
+            Ok(Advance::Next)
+        },
+    )?;
     Ok(marks)
 }
 
@@ -201,7 +208,7 @@ impl TargetIndex {
         let entry = self.keys.entry(hash).and_modify(|first| *first = missed.min(*first));
         let Entry::Vacant(new) = entry else { return 0 };
         new.insert(missed);
-        let bytes = bytes_of(key_len);
+        let bytes = hint_bytes(key_len);
         self.bytes += bytes;
         bytes
     }
@@ -211,13 +218,13 @@ impl TargetIndex {
         if self.keys.remove(&hash).is_none() {
             return 0;
         }
-        let bytes = bytes_of(key_len).min(self.bytes);
+        let bytes = hint_bytes(key_len).min(self.bytes);
         self.bytes -= bytes;
         bytes
     }
 }
 
-fn bytes_of(key_len: usize) -> u64 {
+fn hint_bytes(key_len: usize) -> u64 {
     key_len as u64 + OVERHEAD_BYTES
 }
 
@@ -273,16 +280,16 @@ impl HintIndex {
     pub(crate) fn stage(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed: Version) -> bool {
         let is_full = self.bytes.load(Ordering::Relaxed) >= self.bytes_max.load(Ordering::Relaxed);
         let is_accepted =
-            !self.closed.read().contains(&target) && (!is_full || self.has(target, key.hash64()));
+            !self.closed.read().contains(&target) && (!is_full || self.contains(target, key.hash64()));
         if is_accepted {
-            batch.hint(target, key, missed.hlc, self.sequence.fetch_add(1, Ordering::Relaxed));
+            batch.put_hint(target, key, missed.hlc, self.sequence.fetch_add(1, Ordering::Relaxed));
         } else {
-            batch.drop_hint(key, missed);
+            batch.record_dropped_hint(key, missed);
         }
         is_accepted
     }
 
-    fn has(&self, target: u64, hash: u64) -> bool {
+    fn contains(&self, target: u64, hash: u64) -> bool {
         self.targets.lock().get(&target).is_some_and(|index| index.keys.contains_key(&hash))
     }
 
@@ -312,14 +319,14 @@ impl HintIndex {
     }
 
     /// Records that `slots` are durably marked for repair.
-    pub(crate) fn note_marked(&self, slots: &[Slot]) {
+    pub(crate) fn record_repair_marks(&self, slots: &[Slot]) {
         if let Some(concurrent) = self.concurrent_commits.lock().as_mut() {
             concurrent.marks.extend(slots);
         }
     }
 
     /// Records the hints of a committed batch.
-    pub(crate) fn note_stored(&self, hints: &[StagedHint]) {
+    pub(crate) fn record_stored(&self, hints: &[StagedHint]) {
         if let Some(concurrent) = self.concurrent_commits.lock().as_mut() {
             concurrent.hints.extend(hints.iter().map(|hint| hint.hash));
         }
@@ -333,12 +340,12 @@ impl HintIndex {
     }
 
     /// Counts hints that were replaced by repair marks for lack of capacity.
-    pub(crate) fn note_dropped(&self, hints: u64) {
+    pub(crate) fn record_dropped(&self, hints: u64) {
         self.dropped.fetch_add(hints, Ordering::Relaxed);
     }
 
     /// Records the removal of replayed or expired hints.
-    pub(crate) fn note_removed(&self, hints: &[(u64, Hint)], is_expiry: bool) {
+    pub(crate) fn record_removed(&self, hints: &[(u64, Hint)], is_expiry: bool) {
         let mut targets = self.targets.lock();
         for (target, hint) in hints {
             let Some(index) = targets.get_mut(target) else { continue };
@@ -350,13 +357,13 @@ impl HintIndex {
     }
 
     /// Counts a key whose fallback rows were deleted.
-    pub(crate) fn note_handed_off(&self) {
+    pub(crate) fn record_handed_off(&self) {
         self.handed_off.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records the oldest timestamps found by a pass over all hints. Hints added during the pass are newer
     /// than the pass.
-    pub(crate) fn note_oldest(&self, oldest: &BTreeMap<u64, Hlc>) {
+    pub(crate) fn record_oldest(&self, oldest: &BTreeMap<u64, Hlc>) {
         for (target, index) in self.targets.lock().iter_mut() {
             if let Some(&seen) = oldest.get(target) {
                 index.oldest = seen;
@@ -446,9 +453,9 @@ impl Drop for Removal<'_> {
 }
 
 /// The next `limit` hints of a pass, across all targets.
-pub(crate) fn next_of_pass(
+pub(crate) fn next_hints_in_pass(
     engine: &dyn Engine,
-    pass: &mut ExpiryPass,
+    pass: &mut HintExpiryPass,
     limit: usize,
 ) -> Result<Vec<(u64, Hint)>, StorageError> {
     let mut start = pass.after.clone();
@@ -468,11 +475,11 @@ pub(crate) fn next_of_pass(
     Ok(hints)
 }
 
-impl ExpiryPass {
+impl HintExpiryPass {
     /// A pass that also removes all hints for the `departed` nodes, which no longer own any slot.
     #[must_use]
-    pub fn with_departed(departed: BTreeSet<u64>) -> ExpiryPass {
-        ExpiryPass { departed, ..ExpiryPass::default() }
+    pub fn with_departed(departed: BTreeSet<u64>) -> HintExpiryPass {
+        HintExpiryPass { departed, ..HintExpiryPass::default() }
     }
 
     pub(crate) fn has_departed(&self, target: u64) -> bool {
@@ -480,7 +487,7 @@ impl ExpiryPass {
     }
 
     /// Records a hint that has not expired.
-    pub(crate) fn keep(&mut self, target: u64, missed: Hlc) {
+    pub(crate) fn record_retained(&mut self, target: u64, missed: Hlc) {
         let oldest = self.oldest.entry(target).or_insert(missed);
         *oldest = missed.min(*oldest);
     }

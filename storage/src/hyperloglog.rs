@@ -58,7 +58,7 @@ impl HyperLogLog {
     }
 
     /// The dense encoding.
-    pub fn into_string(self) -> Vec<u8> {
+    pub fn into_bytes(self) -> Vec<u8> {
         self.0
     }
 
@@ -66,20 +66,22 @@ impl HyperLogLog {
     pub fn raise(&mut self, index: usize, rank: u8) -> bool {
         let (byte, shift) = (HEADER.len() + index * 6 / 8, index * 6 % 8);
         let Some([low, rest @ ..]) = self.0.get_mut(byte..) else { return false };
-        let (mut none, rank) = (0, u16::from(rank & 63));
+        let (mut padding, rank) = (0, u16::from(rank & 63));
         // The last register ends on a byte boundary, so no byte follows it.
-        let high = rest.first_mut().unwrap_or(&mut none);
+        let high = rest.first_mut().unwrap_or(&mut padding);
         let word = u16::from_le_bytes([*low, *high]);
-        let is_new = word >> shift & 63 < rank;
-        if is_new {
+        let has_changed = word >> shift & 63 < rank;
+        if has_changed {
             [*low, *high] = (word & !(63 << shift) | rank << shift).to_le_bytes();
         }
-        is_new
+        has_changed
     }
 
     /// Merges `other` into `self`. Returns whether any register changed.
     pub fn merge(&mut self, other: &HyperLogLog) -> bool {
-        (0..).zip(other.registers()).fold(false, |is_new, (index, rank)| self.raise(index, rank) || is_new)
+        (0..)
+            .zip(other.registers())
+            .fold(false, |has_changed, (index, rank)| self.raise(index, rank) || has_changed)
     }
 
     /// All registers, in index order.
@@ -101,7 +103,7 @@ impl HyperLogLog {
         for cell in cells {
             merged.merge(&cell);
         }
-        Some(merged.into_string())
+        Some(merged.into_bytes())
     }
 }
 
@@ -117,12 +119,12 @@ impl ElementId {
 fn read_sparse(body: &[u8]) -> Option<HyperLogLog> {
     let (mut decoded, mut index, mut bytes) = (HyperLogLog::default(), 0, body.iter().copied());
     while let Some(byte) = bytes.next() {
-        let (rank, more) = match byte >> 6 {
+        let (rank, extra_registers) = match byte >> 6 {
             0 => (0, usize::from(byte)),
             1 => (0, usize::from(byte & 63) << 8 | usize::from(bytes.next()?)),
             _ => ((byte >> 2 & 31) + 1, usize::from(byte & 3)),
         };
-        let end = index + more + 1;
+        let end = index + extra_registers + 1;
         if end > REGISTERS {
             return None;
         }

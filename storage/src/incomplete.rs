@@ -38,7 +38,7 @@ impl IncompleteSlots {
         if let Some(bytes) = engine.get(Family::Meta, META_INCOMPLETE.as_bytes())? {
             let slots = SlotSet::from_bytes(&bytes);
             incomplete
-                .store(slots.ok_or_else(|| StorageError::corrupt("malformed set of incomplete slots"))?);
+                .install(slots.ok_or_else(|| StorageError::corrupt("malformed set of incomplete slots"))?);
         }
         Ok(incomplete)
     }
@@ -60,7 +60,7 @@ impl IncompleteSlots {
     }
 
     /// Installs `slots`, which must already be persisted.
-    pub(crate) fn store(&self, slots: SlotSet) {
+    pub(crate) fn install(&self, slots: SlotSet) {
         let is_nonempty = !slots.is_empty();
         self.slots.store(Arc::new(slots));
         self.is_nonempty.store(is_nonempty, Ordering::Release);

@@ -69,7 +69,7 @@ struct SlotCount {
 enum Accuracy {
     #[default]
     Uncounted,
-    Approximate,
+    Inexact,
     Exact,
 }
 
@@ -159,7 +159,7 @@ impl SlotCount {
     }
 
     /// The keys that are live at `now`. May include some expired keys.
-    fn at(&self, now: UnixMillis) -> KeyCount {
+    fn live_at(&self, now: UnixMillis) -> KeyCount {
         let persistent = u64::try_from(self.persistent).unwrap_or(0);
         if self.expiring <= 0 || self.latest_expiry <= now.0 {
             return KeyCount { keys: persistent, expiring: 0, ttl_ms: 0 };
@@ -207,26 +207,30 @@ impl KeyCounts {
     }
 
     /// Applies `transitions`, which were computed under `flush_versions`.
-    pub(crate) fn apply(&self, changes: &[(Slot, u8, ExpiryTransition)], flush_versions: &Arc<Vec<Version>>) {
-        if changes.is_empty() {
+    pub(crate) fn apply(
+        &self,
+        transitions: &[(Slot, u8, ExpiryTransition)],
+        flush_versions: &Arc<Vec<Version>>,
+    ) {
+        if transitions.is_empty() {
             return;
         }
         let mut counts = self.0.lock();
-        let has_advanced = !Arc::ptr_eq(&counts.flush_versions, flush_versions);
-        for &(slot, db, change) in changes {
-            let is_outdated = has_advanced
+        let has_flushed = !Arc::ptr_eq(&counts.flush_versions, flush_versions);
+        for &(slot, db, transition) in transitions {
+            let is_outdated = has_flushed
                 && counts.flush_versions.get(usize::from(db)) != flush_versions.get(usize::from(db));
             counts.apply(
                 slot,
                 db,
-                if is_outdated { ExpiryTransition { before: None, ..change } } else { change },
+                if is_outdated { ExpiryTransition { before: None, ..transition } } else { transition },
             );
         }
     }
 
     /// Installs new flush versions. All commits that began before they took effect must have been applied.
     /// `newest` is the highest timestamp of any row, read after that point.
-    pub(crate) fn flush(&self, flush_versions: Arc<Vec<Version>>, newest: Hlc) {
+    pub(crate) fn apply_flush(&self, flush_versions: Arc<Vec<Version>>, newest: Hlc) {
         let mut counts = self.0.lock();
         let mut accuracy = Accuracy::Exact;
         for (db, flush_version) in flush_versions.iter().enumerate() {
@@ -235,7 +239,7 @@ impl KeyCounts {
             }
             let has_newer_rows = newest >= flush_version.hlc;
             if has_newer_rows {
-                accuracy = Accuracy::Approximate;
+                accuracy = Accuracy::Inexact;
             }
             match counts.databases.get_mut(db) {
                 // Zero the counts but keep the vector: an empty one would mean that the database has no keys,
@@ -251,7 +255,7 @@ impl KeyCounts {
         let is_empty = accuracy == Accuracy::Exact && counts.databases.iter().all(Vec::is_empty);
         for slot in &mut counts.slots {
             slot.record_change(accuracy);
-            if is_empty && slot.accuracy == Accuracy::Approximate {
+            if is_empty && slot.accuracy == Accuracy::Inexact {
                 slot.accuracy = Accuracy::Exact;
             }
         }
@@ -269,7 +273,7 @@ impl KeyCounts {
         for slot in candidates.iter() {
             match counts.accuracy(slot, now) {
                 Accuracy::Uncounted => uncounted.insert(slot),
-                Accuracy::Approximate => inexact.insert(slot),
+                Accuracy::Inexact => inexact.insert(slot),
                 Accuracy::Exact if counts.has_expiring(slot) => {}
                 Accuracy::Exact => drop(counts.candidates.remove(slot)),
             }
@@ -278,7 +282,7 @@ impl KeyCounts {
     }
 
     /// Begins a recount of the slots of `run`.
-    pub(crate) fn begin(&self, run: SlotRun) -> Recount {
+    pub(crate) fn begin_recount(&self, run: SlotRun) -> Recount {
         let counts = self.0.lock();
         let changes = |slot| counts.slots.get(usize::from(slot)).map_or(0, |state| state.changes);
         Recount(run.iter().map(|slot| (slot, changes(slot))).collect())
@@ -325,7 +329,7 @@ impl KeyCounts {
         let of_database = |slot_counts: &Vec<SlotCount>| {
             let mut sum = KeyCount::default();
             for slot_count in counted_slots.iter().filter_map(|slot| slot_counts.get(usize::from(*slot))) {
-                sum += slot_count.at(now);
+                sum += slot_count.live_at(now);
             }
             KeyCount { keys: scaled(sum.keys), expiring: scaled(sum.expiring), ttl_ms: scaled(sum.ttl_ms) }
         };
@@ -339,7 +343,7 @@ impl KeyCounts {
         let slot_counts = counts.databases.get(usize::from(db));
         let may_have_live_keys = |slot: &Slot| {
             let slot_count = slot_counts.and_then(|slot_counts| slot_counts.get(usize::from(*slot)));
-            let keys = slot_count.map_or(0, |slot_count| slot_count.at(now).keys);
+            let keys = slot_count.map_or(0, |slot_count| slot_count.live_at(now).keys);
             keys > 0 || counts.accuracy(*slot, now) != Accuracy::Exact
         };
         let first = run.iter().find(may_have_live_keys)?;
@@ -362,24 +366,24 @@ impl Counts {
         slot_counts.get_mut(usize::from(slot))
     }
 
-    fn apply(&mut self, slot: Slot, db: u8, change: ExpiryTransition) {
+    fn apply(&mut self, slot: Slot, db: u8, transition: ExpiryTransition) {
         let Some(state) = self.slots.get_mut(usize::from(slot)) else { return };
-        state.record_change(if change.before.is_some() { Accuracy::Exact } else { Accuracy::Approximate });
+        state.record_change(if transition.before.is_some() { Accuracy::Exact } else { Accuracy::Inexact });
         let as_of = state.as_of;
         let Some(slot_count) = self.slot_count_mut(slot, db) else { return };
         // Guess that a written key already existed, and that a deleted key existed if the slot has any key.
         let has_persistent_keys = slot_count.persistent > 0;
-        let guess = if change.after == EffectiveExpiry::ABSENT && has_persistent_keys {
+        let guess = if transition.after == EffectiveExpiry::ABSENT && has_persistent_keys {
             EffectiveExpiry::NEVER
         } else {
-            change.after
+            transition.after
         };
-        let before = change.before.unwrap_or(guess);
+        let before = transition.before.unwrap_or(guess);
         if before.is_live_at(as_of) {
             slot_count.remove(before);
         }
-        if change.after.is_live_at(as_of) {
-            slot_count.add(change.after);
+        if transition.after.is_live_at(as_of) {
+            slot_count.add(transition.after);
         }
     }
 
@@ -412,7 +416,7 @@ impl Counts {
             self.databases.iter().filter_map(|slot_counts| slot_counts.get(usize::from(slot)));
         // A count as of a later time omits keys that are live now: the clock has been set back since.
         if now < as_of || slot_counts.any(|slot_count| slot_count.is_inexact(now)) {
-            accuracy.min(Accuracy::Approximate)
+            accuracy.min(Accuracy::Inexact)
         } else {
             accuracy
         }

@@ -47,7 +47,7 @@ pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;
 pub use error::StorageError;
 pub use expiry::{DueEntry, ExpiryCursor};
-pub use hints::{ExpiryPass, Hint, HintCounts, HintStats};
+pub use hints::{Hint, HintCounts, HintExpiryPass, HintStats};
 pub use key::{KeyRef, Projection, REPEATED_NAME_BYTES_MAX, SLOTS, Slot, repeated_name_bytes};
 pub use key_counts::KeyCount;
 pub use options::{FsyncPolicy, Memtable, StoreOptions};

@@ -55,16 +55,16 @@ impl GcWatermark {
 
     fn encode(self) -> [u8; 24] {
         let mut out = [0; 24];
-        for (field, clock) in out.chunks_exact_mut(8).zip([self.hidden, self.counted, self.purged]) {
-            field.copy_from_slice(&clock.0.to_be_bytes());
+        for (field, hlc) in out.chunks_exact_mut(8).zip([self.hidden, self.counted, self.purged]) {
+            field.copy_from_slice(&hlc.0.to_be_bytes());
         }
         out
     }
 
     fn decode(bytes: &[u8]) -> Option<GcWatermark> {
         let ([hidden, counted, purged], []) = bytes.as_chunks::<8>() else { return None };
-        let clock = |bytes: &[u8; 8]| Hlc(u64::from_be_bytes(*bytes));
-        Some(GcWatermark { hidden: clock(hidden), counted: clock(counted), purged: clock(purged) })
+        let hlc = |bytes: &[u8; 8]| Hlc(u64::from_be_bytes(*bytes));
+        Some(GcWatermark { hidden: hlc(hidden), counted: hlc(counted), purged: hlc(purged) })
     }
 }
 
@@ -75,20 +75,20 @@ pub(crate) struct GcWatermarks(ArcSwap<Vec<GcWatermark>>);
 impl GcWatermarks {
     /// Loads the watermarks from `engine`.
     pub(crate) fn open(engine: &dyn Engine) -> Result<GcWatermarks, StorageError> {
-        let end = name(SLOTS);
+        let end = record_name(SLOTS);
         let mut all = Vec::new();
         engine.walk_range(
             Family::Meta,
             PURGE_PREFIX.as_bytes(),
             Some(end.as_bytes()),
-            &mut |name, value| {
-                let slot: Option<Slot> = name
+            &mut |record_name, value| {
+                let slot: Option<Slot> = record_name
                     .get(PURGE_PREFIX.len()..)
                     .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
                 let (Some(slot), Some(watermark)) = (slot, GcWatermark::decode(value)) else {
                     return Err(StorageError::corrupt("malformed GC watermark"));
                 };
-                set(&mut all, slot, watermark);
+                set_watermark(&mut all, slot, watermark);
                 Ok(Advance::Next)
             },
         )?;
@@ -105,7 +105,7 @@ impl GcWatermarks {
     }
 
     /// Installs `merged`, the result of [`GcWatermarks::merged_with`].
-    pub(crate) fn store(&self, merged: Vec<GcWatermark>) {
+    pub(crate) fn install(&self, merged: Vec<GcWatermark>) {
         self.0.store(Arc::new(merged));
     }
 
@@ -122,8 +122,8 @@ impl GcWatermarks {
             let current = all.get(usize::from(*slot)).copied().unwrap_or_default();
             let updated = current.raised_to(*watermark);
             if updated != current {
-                set(&mut all, *slot, updated);
-                batch.put_meta(&name(*slot), &updated.encode());
+                set_watermark(&mut all, *slot, updated);
+                batch.put_meta(&record_name(*slot), &updated.encode());
             }
             if updated.hidden > current.hidden {
                 newly_hidden.push(*slot);
@@ -133,7 +133,7 @@ impl GcWatermarks {
     }
 }
 
-fn set(all: &mut Vec<GcWatermark>, slot: Slot, watermark: GcWatermark) {
+fn set_watermark(all: &mut Vec<GcWatermark>, slot: Slot, watermark: GcWatermark) {
     if all.is_empty() {
         all.resize(usize::from(SLOTS), GcWatermark::default());
     }
@@ -142,6 +142,6 @@ fn set(all: &mut Vec<GcWatermark>, slot: Slot, watermark: GcWatermark) {
     }
 }
 
-fn name(slot: Slot) -> String {
+fn record_name(slot: Slot) -> String {
     format!("{PURGE_PREFIX}{slot:05}")
 }

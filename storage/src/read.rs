@@ -20,7 +20,7 @@ use crate::version::Version;
 const STRING_BYTES_MAX: usize = u32::MAX as usize;
 /// Strings at least this long are read one at a time. Each reader gets its own copy, and the server can count
 /// that copy against its memory budget only once the read has returned.
-const EXCLUSIVE_BYTES: usize = 16 << 20;
+const EXCLUSIVE_READ_BYTES_MIN: usize = 16 << 20;
 const CELL_KIND_MISMATCH: &str = "a row's value does not match its cell type";
 
 /// Which string values a read returns. The others are left empty.
@@ -37,37 +37,37 @@ pub(crate) enum Strings {
 /// Reads `key` from the engine. Returns `None` if the key has more than `elements_max` elements, including
 /// tombstones, or if a [`Tier::Memory`] read would need disk I/O. Assembling a long string is slow, so it
 /// counts as disk I/O. `assembly_lock` serializes reads of [`EXCLUSIVE_READ_BYTES_MIN`] or more.
-pub(crate) fn newest(
+pub(crate) fn read_key(
     engine: &dyn Engine,
     key: KeyRef<'_>,
     tier: Tier,
     strings: Strings,
     elements_max: usize,
-    assembling: &Mutex<()>,
+    assembly_lock: &Mutex<()>,
 ) -> Result<Option<RecordAssembler>, StorageError> {
     if tier != Tier::DiskUncached && strings == Strings::All {
-        let short = newest(engine, key, tier, Strings::Short, elements_max, assembling)?;
+        let first_pass = read_key(engine, key, tier, Strings::Short, elements_max, assembly_lock)?;
         return match tier {
-            _ if !short.as_ref().is_some_and(RecordAssembler::is_string_omitted) => Ok(short),
+            _ if !first_pass.as_ref().is_some_and(RecordAssembler::is_string_omitted) => Ok(first_pass),
             Tier::Memory => Ok(None),
             _ => {
-                let _exclusive = short
-                    .filter(|short| short.omitted_long_bytes >= EXCLUSIVE_BYTES)
-                    .map(|_| assembling.lock());
-                newest(engine, key, Tier::DiskUncached, strings, elements_max, assembling)
+                let _exclusive = first_pass
+                    .filter(|first_pass| first_pass.omitted_long_bytes >= EXCLUSIVE_READ_BYTES_MIN)
+                    .map(|_| assembly_lock.lock());
+                read_key(engine, key, Tier::DiskUncached, strings, elements_max, assembly_lock)
             }
         };
     }
     let mut key_prefix = Vec::with_capacity(key.key.len() + 10);
     put_key(&mut key_prefix, key);
-    let (mut assembler, mut is_slow) = (RecordAssembler::default(), false);
+    let (mut assembler, mut is_too_large) = (RecordAssembler::default(), false);
     assembler.cells.elements_mut().begin_bulk_load();
     let walk = engine.walk_key(&key_prefix, tier, &mut |row_key, row_value| {
-        let step = assembler.add_row(&decode_row_key(row_key)?, &decode_row_value(row_value)?, strings)?;
-        is_slow = assembler.elements > elements_max;
-        Ok(if assembler.is_complete() || is_slow { Advance::Stop } else { step })
+        let advance = assembler.add_row(&decode_row_key(row_key)?, &decode_row_value(row_value)?, strings)?;
+        is_too_large = assembler.elements > elements_max;
+        Ok(if assembler.is_complete() || is_too_large { Advance::Stop } else { advance })
     })?;
-    if walk == WalkResult::Incomplete || is_slow {
+    if walk == WalkResult::Incomplete || is_too_large {
         return Ok(None);
     }
     assembler.check()?;

@@ -53,7 +53,7 @@ const COUNTER_BYTES: usize = 48;
 #[derive(Clone, Default)]
 pub struct Record {
     /// The encoded record without its elements.
-    head: Option<Shared>,
+    head: Option<SharedBytes>,
     /// The key's collection elements.
     elements: Option<Arc<Collection>>,
 }
@@ -96,7 +96,7 @@ impl Collection {
 /// An allocation that contains a record from `start` on. The row cache stores the key before the record, so
 /// that an entry needs only one allocation.
 #[derive(Clone)]
-struct Shared {
+struct SharedBytes {
     bytes: Arc<[u8]>,
     start: usize,
 }
@@ -235,11 +235,11 @@ impl Record {
     #[must_use]
     pub fn elements_since(self, since: Hlc) -> Record {
         let Some(elements) = self.elements() else { return self };
-        let mut wanted = Elements::default();
+        let mut retained = Elements::default();
         for (id, version, content) in elements.rows().filter(|(_, version, _)| version.hlc >= since) {
-            wanted.put(id, version, content);
+            retained.put(id, version, content);
         }
-        self.with_elements(wanted)
+        self.with_elements(retained)
     }
 
     /// Applies `projection`.
@@ -279,11 +279,11 @@ impl Record {
         if start >= bytes.len() {
             return Record::ABSENT;
         }
-        Record { head: Some(Shared { bytes: Arc::clone(bytes), start }), elements: None }
+        Record { head: Some(SharedBytes { bytes: Arc::clone(bytes), start }), elements: None }
     }
 
     pub(crate) fn from_bytes(bytes: Arc<[u8]>) -> Record {
-        Record { head: Some(Shared { bytes, start: 0 }), elements: None }
+        Record { head: Some(SharedBytes { bytes, start: 0 }), elements: None }
     }
 
     /// Decodes a record, validating everything that the accessors rely on.
@@ -296,7 +296,7 @@ impl Record {
             return decode_elements(bytes).ok_or(MalformedRecord);
         }
         let encoding = StringEncoding::from_code(flags >> ENCODING_SHIFT).ok_or(MalformedRecord)?;
-        let legal = flags & REGISTER != 0 || flags & (TOMBSTONE | EXPIRY) == 0;
+        let has_valid_flags = flags & REGISTER != 0 || flags & (TOMBSTONE | EXPIRY) == 0;
         let record = Record::from_bytes(Arc::from(bytes));
         if flags & SIBLINGS != 0 {
             record.check_siblings()?;
@@ -304,8 +304,8 @@ impl Record {
         let Some(value_at) = record.value_at() else { return Err(MalformedRecord) };
         let has_value = flags & (REGISTER | TOMBSTONE) == REGISTER;
         let actors_ascend = record.counters().is_sorted_by(|a, b| a.actor < b.actor);
-        let fits = bytes.len() == value_at || (has_value && bytes.len() > value_at);
-        if !legal || !fits || !actors_ascend || encoding.is_some() && !has_value {
+        let has_valid_length = bytes.len() == value_at || (has_value && bytes.len() > value_at);
+        if !has_valid_flags || !has_valid_length || !actors_ascend || encoding.is_some() && !has_value {
             return Err(MalformedRecord);
         }
         Ok(record)
@@ -353,7 +353,7 @@ impl Record {
     }
 
     /// Whether the record has neither per-actor cells nor elements, which is the common case.
-    pub fn is_plain(&self) -> bool {
+    pub fn is_register_only(&self) -> bool {
         !self.has_counters() && !self.has_sibling_cells() && self.elements.is_none()
     }
 
@@ -414,7 +414,7 @@ impl Record {
         if self.is_absent() {
             return other.clone();
         }
-        if self.is_plain() && other.is_plain() {
+        if self.is_register_only() && other.is_register_only() {
             return match (self.register(), other.register()) {
                 (own, Some(theirs)) if own.is_none_or(|own| own.is_superseded_by(&theirs)) => other.clone(),
                 _ => self.clone(),

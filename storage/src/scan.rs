@@ -119,8 +119,8 @@ pub(crate) fn page(
 ) -> Result<ScanPage, StorageError> {
     let mut page = ScanPage::default();
     let mut bytes = 0;
-    page.next = each_key(engine, range, &|_, _| true, &mut |key_info| {
-        if let Some((db, key, record)) = key_info.entry {
+    page.next = for_each_key(engine, range, &|_, _| true, &mut |scanned_key| {
+        if let Some((db, key, record)) = scanned_key.entry {
             let record = record.apply_flush_version(flush_versions.for_db(db));
             bytes += key.len() + record.bytes();
             // Skip a key that the flush version removes entirely: it equals an absent key.
@@ -128,7 +128,7 @@ pub(crate) fn page(
                 page.entries.push((db, key.to_vec(), record));
             }
         }
-        key_info.keys < keys_max && bytes < bytes_max
+        scanned_key.keys_scanned < keys_max && bytes < bytes_max
     })?;
     Ok(page)
 }
@@ -144,11 +144,11 @@ pub(crate) fn live_keys(
     page: &mut KeysPage,
 ) -> Result<Limits, StorageError> {
     let (mut scanned, mut bytes) = (0, 0);
-    page.next = each_key(engine, range, &|_, _| true, &mut |key_info| {
-        scanned = key_info.keys;
-        if let Some((db, name, record)) = key_info.entry {
+    page.next = for_each_key(engine, range, &|_, _| true, &mut |scanned_key| {
+        scanned = scanned_key.keys_scanned;
+        if let Some((db, name, record)) = scanned_key.entry {
             let (record, flush_version) =
-                (visibility.apply_gc_watermark(key_info.slot, record), visibility.flush_version(db));
+                (visibility.apply_gc_watermark(scanned_key.slot, record), visibility.flush_version(db));
             let effective_expiry = record.effective_expiry(flush_version);
             if effective_expiry.is_live_at(now) {
                 bytes += name.len() + size_of::<LiveKey>();
@@ -164,7 +164,7 @@ pub(crate) fn live_keys(
     Ok(Limits { bytes, scanned, ..limits })
 }
 
-/// A key visited by [`each_key`]. Carries a record only if the key was wanted.
+/// A key visited by [`for_each_key`]. Carries a record only if the key was wanted.
 pub(crate) struct ScannedKey<'a> {
     pub(crate) slot: Slot,
     /// Database, key and record. The key is not hashed, because scans and counts visit many keys and need no
@@ -179,12 +179,12 @@ pub(crate) struct ScannedKey<'a> {
     /// Whether the key is a large collection, so that its record has only the requested [`Detail`].
     pub(crate) is_large: bool,
     /// Number of keys scanned so far, wanted or not.
-    pub(crate) keys: usize,
+    pub(crate) keys_scanned: usize,
 }
 
 /// Visits every key of `range`, with its record if `wanted` returns `true` for it. Once `visit` returns
 /// `false`, stops at the end of the current prefix and returns the next prefix.
-pub(crate) fn each_key(
+pub(crate) fn for_each_key(
     engine: &dyn Engine,
     range: ScanSpec<'_>,
     wanted: &dyn Fn(u8, &[u8]) -> bool,
@@ -196,11 +196,12 @@ pub(crate) fn each_key(
         return Ok(None);
     }
     let end_key = u32::try_from(end).ok().map(u32::to_be_bytes);
-    let mut walker = Walker { range, wanted, visit, current: None, keys: 0, should_stop: false, next: None };
+    let mut walker =
+        Walker { range, wanted, visit, current: None, keys_scanned: 0, should_stop: false, next: None };
     let mut start = Some(from.to_be_bytes().to_vec());
     while let Some(from) = start {
         let end = end_key.as_ref().map(|end| &end[..]);
-        engine.walk_range(Family::Rows, &from, end, &mut |key, value| walker.row(key, value))?;
+        engine.walk_range(Family::Rows, &from, end, &mut |key, value| walker.visit_row(key, value))?;
         start = walker.read_large(engine)?;
     }
     walker.leave_key()?;
@@ -212,7 +213,7 @@ struct Walker<'a> {
     wanted: &'a dyn Fn(u8, &[u8]) -> bool,
     visit: &'a mut dyn FnMut(ScannedKey<'_>) -> bool,
     current: Option<CurrentKey>,
-    keys: usize,
+    keys_scanned: usize,
     should_stop: bool,
     next: Option<u64>,
 }
@@ -229,24 +230,29 @@ struct CurrentKey {
 }
 
 impl Walker<'_> {
-    fn row(&mut self, row_key: &[u8], row_value: &[u8]) -> Result<Advance, StorageError> {
-        let parts = decode_row_key(row_key)?;
+    fn visit_row(&mut self, row_key: &[u8], row_value: &[u8]) -> Result<Advance, StorageError> {
+        let decoded_key = decode_row_key(row_key)?;
         if !self.current.as_ref().is_some_and(|current| current.owns_row(row_key)) {
             self.leave_key()?;
-            let prefix_changes = self.current.as_ref().is_some_and(|current| current.prefix != parts.prefix);
+            let prefix_changes =
+                self.current.as_ref().is_some_and(|current| current.prefix != decoded_key.prefix);
             if self.should_stop && prefix_changes {
-                self.next = Some(u64::from(parts.prefix));
+                self.next = Some(u64::from(decoded_key.prefix));
                 return Ok(Advance::Stop);
             }
-            self.enter_key(&parts, row_key);
+            self.enter_key(&decoded_key, row_key);
         }
         let strings = if matches!(self.range.detail, Detail::Values) { Strings::All } else { Strings::None };
         match self.current.as_mut().and_then(|current| current.assembler.as_mut()) {
             Some(assembler) => {
-                let step = assembler.add_row(&parts, &decode_row_value(row_value)?, strings)?;
-                Ok(if assembler.elements() > self.range.detail.elements_max() { Advance::Stop } else { step })
+                let advance = assembler.add_row(&decoded_key, &decode_row_value(row_value)?, strings)?;
+                Ok(if assembler.elements() > self.range.detail.elements_max() {
+                    Advance::Stop
+                } else {
+                    advance
+                })
             }
-            None if parts.part.is_some() || matches!(parts.cell, Cell::Element { .. }) => {
+            None if decoded_key.part.is_some() || matches!(decoded_key.cell, Cell::Element { .. }) => {
                 Ok(Advance::NextKey)
             }
             None => Ok(Advance::NextCell),
@@ -257,9 +263,10 @@ impl Walker<'_> {
     /// resume.
     fn read_large(&mut self, engine: &dyn Engine) -> Result<Option<Vec<u8>>, StorageError> {
         let detail = self.range.detail;
-        let has_many = |assembler: &RecordAssembler| assembler.elements() > detail.elements_max();
-        let is_unread =
-            |current: &&mut CurrentKey| !current.is_large && current.assembler.as_ref().is_some_and(has_many);
+        let is_over_limit = |assembler: &RecordAssembler| assembler.elements() > detail.elements_max();
+        let is_unread = |current: &&mut CurrentKey| {
+            !current.is_large && current.assembler.as_ref().is_some_and(is_over_limit)
+        };
         let Some(current) = self.current.as_mut().filter(is_unread) else { return Ok(None) };
         let key = KeyRef::new(current.db, current.key_prefix.get(current.key_at..).unwrap_or_default());
         (current.assembler, current.is_large) = (Some(detail.read_large(engine, key)?), true);
@@ -267,16 +274,17 @@ impl Walker<'_> {
         Ok(Some([&current.key_prefix[..], &[0xff]].concat()))
     }
 
-    fn enter_key(&mut self, parts: &RowKey<'_>, row_key: &[u8]) {
+    fn enter_key(&mut self, decoded_key: &RowKey<'_>, row_key: &[u8]) {
         let mut key_prefix = self.current.take().map(|current| current.key_prefix).unwrap_or_default();
         key_prefix.clear();
-        key_prefix.extend_from_slice(row_key.get(..parts.key_bytes).unwrap_or_default());
-        let wanted = self.range.db.is_none_or(|db| db == parts.db) && (self.wanted)(parts.db, parts.key);
+        key_prefix.extend_from_slice(row_key.get(..decoded_key.key_bytes).unwrap_or_default());
+        let wanted = self.range.db.is_none_or(|db| db == decoded_key.db)
+            && (self.wanted)(decoded_key.db, decoded_key.key);
         self.current = Some(CurrentKey {
             key_prefix,
-            prefix: parts.prefix,
-            db: parts.db,
-            key_at: parts.key_bytes - parts.key.len(),
+            prefix: decoded_key.prefix,
+            db: decoded_key.db,
+            key_at: decoded_key.key_bytes - decoded_key.key.len(),
             assembler: wanted.then(RecordAssembler::default),
             is_large: false,
         });
@@ -286,7 +294,7 @@ impl Walker<'_> {
     fn leave_key(&mut self) -> Result<(), StorageError> {
         let Some(current) = self.current.as_mut() else { return Ok(()) };
         current.assembler.as_ref().map_or(Ok(()), RecordAssembler::check)?;
-        self.keys += 1;
+        self.keys_scanned += 1;
         let key = current.key_prefix.get(current.key_at..).unwrap_or_default();
         let sibling_cells = current.assembler.as_ref().map_or(0, RecordAssembler::sibling_cells);
         let elements = current.assembler.as_ref().map_or(0, RecordAssembler::elements);
@@ -300,7 +308,7 @@ impl Walker<'_> {
             elements,
             omitted_bytes,
             is_large: current.is_large,
-            keys: self.keys,
+            keys_scanned: self.keys_scanned,
         }) {
             self.should_stop = true;
         }

@@ -120,7 +120,7 @@ impl VersionVector {
     }
 
     /// Whether this vector covers every event that `other` covers.
-    pub fn descends(&self, other: &VersionVector) -> bool {
+    pub fn descends_from(&self, other: &VersionVector) -> bool {
         other.iter().all(|dot| self.covers(dot))
     }
 
@@ -194,10 +194,10 @@ impl<'a> SiblingSet<'a> {
     }
 
     /// Whether joining `other` would change nothing.
-    pub fn descends(&self, other: &SiblingSet<'_>) -> bool {
+    pub fn descends_from(&self, other: &SiblingSet<'_>) -> bool {
         let has_replaced =
             |sibling: &Sibling<'_>| other.seen.covers(sibling.dot) && !other.contains(sibling.dot);
-        self.seen.descends(&other.seen) && !self.siblings.iter().any(has_replaced)
+        self.seen.descends_from(&other.seen) && !self.siblings.iter().any(has_replaced)
     }
 
     /// Drops the values that `context` covers, and joins `context` into the vector. Returns the number of
@@ -238,7 +238,7 @@ impl<'a> SiblingSet<'a> {
     }
 
     /// Number of swept values.
-    pub(crate) fn swept(&self) -> usize {
+    pub(crate) fn swept_count(&self) -> usize {
         self.siblings.iter().filter(|sibling| sibling.is_swept).count()
     }
 

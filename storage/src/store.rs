@@ -95,7 +95,7 @@ pub struct Store {
     access_stats: AccessStats,
     /// Held while a salvaged copy replaces the database, so that no Merkle tree or key count mixes data from
     /// both.
-    replacing: RwLock<()>,
+    salvage_lock: RwLock<()>,
     commits: AtomicU64,
     rows_committed: AtomicU64,
     /// See [`StoreOptions::large_elements`].
@@ -104,9 +104,9 @@ pub struct Store {
     /// If a collection did not fit in the cache, the value is the version of its register at that time.
     large_keys: Mutex<HashMap<u64, Option<Version>>>,
     /// Held while a large collection is loaded.
-    loading: Mutex<()>,
+    load_lock: Mutex<()>,
     /// Held while a very long string is read.
-    assembling: Mutex<()>,
+    assembly_lock: Mutex<()>,
     miss_backoff: MissBackoff,
 }
 
@@ -145,7 +145,7 @@ impl Store {
     ) -> Result<Store, StorageError> {
         format::check(engine.as_ref())?;
         if let Some(bytes) = engine.get(Family::Meta, META_FLUSH_VERSIONS.as_bytes())? {
-            flush_versions.store(flush_version::decode(&bytes)?);
+            flush_versions.install(flush_version::decode(&bytes)?);
         }
         let clock_mark = match engine.get(Family::Meta, META_CLOCK_MARK.as_bytes())? {
             Some(bytes) => Hlc(u64::from_be_bytes(
@@ -167,7 +167,7 @@ impl Store {
             incomplete,
             space: SpaceMonitor::default(),
             access_stats: AccessStats::default(),
-            replacing: RwLock::default(),
+            salvage_lock: RwLock::default(),
             cache: RowCache::new(options.row_cache_bytes, mark),
             flush_versions,
             gc_watermarks,
@@ -186,8 +186,8 @@ impl Store {
             rows_committed: AtomicU64::default(),
             large_elements: options.large_elements,
             large_keys: Mutex::default(),
-            loading: Mutex::default(),
-            assembling: Mutex::default(),
+            load_lock: Mutex::default(),
+            assembly_lock: Mutex::default(),
             miss_backoff: MissBackoff::default(),
         };
         // Corruption must not prevent opening the store. A later recount will report it.
@@ -219,7 +219,7 @@ impl Store {
     /// miss a row whose commit is in progress. After a restart, true for every version up to the newest in
     /// the store.
     pub fn may_have_newer(&self, key: KeyRef<'_>, version: Version) -> bool {
-        self.bounds.row(key.hash64()) >= version.hlc
+        self.bounds.latest_write(key.hash64()) >= version.hlc
     }
 
     /// Registers a read-modify-write (RMW) of `key` with `version`, before its read. From then on,
@@ -239,8 +239,8 @@ impl Store {
 
     /// Whether the key with `hash` may have an RMW at least as new as `clock`, the timestamp of a row that
     /// was just committed. Such an RMW may have missed the row.
-    pub fn may_have_newer_rmw(&self, hash: u64, clock: Hlc) -> bool {
-        self.bounds.rmw(hash) >= clock
+    pub fn may_have_newer_rmw(&self, hash: u64, hlc: Hlc) -> bool {
+        self.bounds.latest_rmw(hash) >= hlc
     }
 
     /// Records a primary failover: a node other than the original primary executes the RMWs of the key with
@@ -267,7 +267,7 @@ impl Store {
     }
 
     /// Adds the expiry of `key` to the change log, since an expiry writes no row.
-    pub fn note_expired(&self, key: KeyRef<'_>) {
+    pub fn record_expired(&self, key: KeyRef<'_>) {
         self.changes.add(iter::once(KeyChange { db: key.db, key: key.key.to_vec(), version: Version::ZERO }));
     }
 
@@ -282,7 +282,7 @@ impl Store {
     pub fn read(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
         match self.read_unless_large(key, true)? {
             Some(record) => Ok(record),
-            None => Ok(self.load(key, &self.loading.lock(), usize::MAX)?.unwrap_or_default()),
+            None => Ok(self.load(key, &self.load_lock.lock(), usize::MAX)?.unwrap_or_default()),
         }
     }
 
@@ -303,7 +303,7 @@ impl Store {
     }
 
     /// Applies the GC watermark and the flush version to `record` of `key`, for returning it to a reader.
-    fn visible(&self, key: KeyRef<'_>, record: Record) -> Record {
+    fn apply_visibility(&self, key: KeyRef<'_>, record: Record) -> Record {
         self.apply_flush_version(key.db, self.hide_dead(key, record)).detached()
     }
 
@@ -340,19 +340,19 @@ impl Store {
             (Lookup::Miss(_), _) if self.large_keys.lock().contains_key(&key.hash64()) => return Ok(None),
             (Lookup::Miss(ticket), _) => {
                 let read = || {
-                    read::newest(
+                    read::read_key(
                         self.engine.as_ref(),
                         key,
                         tier,
                         strings,
                         self.large_elements,
-                        &self.assembling,
+                        &self.assembly_lock,
                     )
                 };
                 let found = if tier == Tier::Memory { self.miss_backoff.attempt(read) } else { read() };
                 let Some(found) = found? else {
                     if tier == Tier::Disk {
-                        self.note_large(key, None);
+                        self.record_large_key(key, None);
                     }
                     return Ok(None);
                 };
@@ -362,7 +362,7 @@ impl Store {
                 if is_string_omitted { record } else { self.cache.fill(key, ticket, record) }
             }
         };
-        Ok(Some(self.visible(key, record)))
+        Ok(Some(self.apply_visibility(key, record)))
     }
 
     /// Fails if `from..end` overlaps an incomplete slot. Call it after reading that range.
@@ -446,7 +446,7 @@ impl Store {
     /// [`Store::sweep`] would process. An entry identifies a row that was written with that expiry, and that
     /// a newer row may have superseded since.
     pub fn expired(&self, now: UnixMillis, limit: usize) -> Result<Vec<DueEntry>, StorageError> {
-        Ok(expiry::due(self.engine.as_ref(), Vec::new(), now, limit)?.0)
+        Ok(expiry::due_entries(self.engine.as_ref(), Vec::new(), now, limit)?.0)
     }
 
     /// Like [`Store::expired`], for the entries after `cursor`. Also returns the next cursor if more entries
@@ -457,7 +457,7 @@ impl Store {
         now: UnixMillis,
         limit: usize,
     ) -> Result<(Vec<DueEntry>, Option<ExpiryCursor>), StorageError> {
-        let (due, last) = expiry::due(self.engine.as_ref(), cursor.0, now, limit)?;
+        let (due, last) = expiry::due_entries(self.engine.as_ref(), cursor.0, now, limit)?;
         let next = (due.len() == limit).then_some(ExpiryCursor(last));
         Ok((due, next))
     }
@@ -474,7 +474,7 @@ impl Store {
             // Later commits see the new flush versions. Wait without the lock, which commits need to raise
             // the clock mark.
             self.tree.await_commits(true);
-            self.key_counts.flush(self.flush_versions.all(), Hlc(self.newest.load(Ordering::SeqCst)));
+            self.key_counts.apply_flush(self.flush_versions.all(), Hlc(self.newest.load(Ordering::SeqCst)));
             self.changes.invalidate();
         }
         // Sync even if nothing advanced: the thread that raised the flush versions may not have synced yet.
@@ -489,7 +489,7 @@ impl Store {
         batch.put_meta(META_FLUSH_VERSIONS, &flush_version::encode(&merged));
         self.tree.make_stale(&self.tree.slots_with_keys(), batch, |batch| {
             self.write_meta(batch)?;
-            self.flush_versions.store(merged);
+            self.flush_versions.install(merged);
             Ok(())
         })?;
         Ok(true)
@@ -503,7 +503,7 @@ impl Store {
     /// that may be missing.
     pub fn sync(&self) -> Result<(), StorageError> {
         self.check_poison()?;
-        self.engine.sync().map_err(|error| self.fail(&error))
+        self.engine.sync().map_err(|error| self.handle_write_error(&error))
     }
 
     /// Periodic maintenance, to be called about once per second. Releases files and memory that reads have
@@ -570,7 +570,7 @@ impl Store {
 
     /// Handles a failed write or sync. If the disk was full, nothing was written and the caller may retry.
     /// Any other error poisons the store.
-    fn fail(&self, error: &StorageError) -> StorageError {
+    fn handle_write_error(&self, error: &StorageError) -> StorageError {
         if let StorageError::Full { .. } = error {
             self.space.set_out_of_space(true);
             return error.clone();

@@ -24,7 +24,7 @@ use crate::version::Version;
 #[derive(Debug, Default)]
 pub(crate) struct SupersededFilter {
     flush_versions: Arc<Vec<Version>>,
-    cell: Vec<u8>,
+    cell_prefix: Vec<u8>,
     /// The version of the current key's newest register row.
     register: Option<Version>,
     /// The most recent key that has trim watermarks, and its watermarks.
@@ -40,23 +40,24 @@ impl SupersededFilter {
 
     /// Whether the row or part with this key and value may be dropped. Entries that are neither are kept.
     pub(crate) fn should_drop(&mut self, row_key: &[u8], value: &[u8]) -> bool {
-        let Ok(RowKey { db, cell: kind, part, version, key_bytes, .. }) = decode_row_key(row_key) else {
+        let Ok(RowKey { db, cell, part, version, key_bytes, .. }) = decode_row_key(row_key) else {
             return false;
         };
         let flush_version = flush_version::for_db(&self.flush_versions, db);
         let is_flushed = flush_version != Version::ZERO && version <= flush_version;
         if part.is_some() {
-            let is_same_key = row_key.get(..key_bytes).is_some_and(|shared| self.cell.starts_with(shared));
+            let is_same_key =
+                row_key.get(..key_bytes).is_some_and(|shared| self.cell_prefix.starts_with(shared));
             return is_flushed || is_same_key && self.register.is_some_and(|newest| version < newest);
         }
-        let cell = row_key.get(..row_key.len().saturating_sub(VERSION_BYTES)).unwrap_or_default();
-        if cell == self.cell {
+        let cell_prefix = row_key.get(..row_key.len().saturating_sub(VERSION_BYTES)).unwrap_or_default();
+        if cell_prefix == self.cell_prefix {
             return true;
         }
-        self.cell.clear();
-        self.cell.extend_from_slice(cell);
-        self.register = (kind == Cell::Register).then_some(version);
-        is_flushed || self.is_trimmed(kind, version, row_key.get(..key_bytes).unwrap_or_default(), value)
+        self.cell_prefix.clear();
+        self.cell_prefix.extend_from_slice(cell_prefix);
+        self.register = (cell == Cell::Register).then_some(version);
+        is_flushed || self.is_trimmed(cell, version, row_key.get(..key_bytes).unwrap_or_default(), value)
     }
 
     /// Whether the row is an element that a preceding trim watermark covers.
@@ -152,8 +153,9 @@ mod tests {
 
     #[test]
     fn list_elements_below_the_trim_watermark_are_dropped() {
-        let element = |key: &'static [u8], high: u64, actor: u64, hlc| {
-            let id = ElementId { kind: ElementKind::List, raw: u128::from(high) << 64 | u128::from(actor) };
+        let element = |key: &'static [u8], position: u64, actor: u64, hlc| {
+            let id =
+                ElementId { kind: ElementKind::List, raw: u128::from(position) << 64 | u128::from(actor) };
             self::key(0, key, Cell::Element { id }, hlc)
         };
         let watermark = |filter: &mut SupersededFilter, up_to: u64, hlc| {

@@ -36,9 +36,9 @@ impl RareEvents {
         RareEvents([const { AtomicU64::new(0) }; RARE_BUCKETS])
     }
 
-    fn raise(&self, hash: u64, clock: Hlc) {
+    fn raise(&self, hash: u64, hlc: Hlc) {
         if let Some(bucket) = self.bucket(hash) {
-            bucket.fetch_max(clock.0, Ordering::SeqCst);
+            bucket.fetch_max(hlc.0, Ordering::SeqCst);
         }
     }
 
@@ -54,8 +54,8 @@ impl RareEvents {
 
 #[derive(Debug, Default)]
 struct Bucket {
-    row: AtomicU64,
-    rmw: AtomicU64,
+    latest_write: AtomicU64,
+    latest_rmw: AtomicU64,
 }
 
 impl TimestampBounds {
@@ -70,32 +70,32 @@ impl TimestampBounds {
     }
 
     /// Records a row with timestamp `clock` for the key with `hash`.
-    pub(crate) fn raise(&self, hash: u64, clock: Hlc) {
+    pub(crate) fn record_write(&self, hash: u64, hlc: Hlc) {
         if let Some(bucket) = self.bucket(hash)
-            && bucket.row.load(Ordering::Relaxed) < clock.0
+            && bucket.latest_write.load(Ordering::Relaxed) < hlc.0
         {
-            bucket.row.fetch_max(clock.0, Ordering::AcqRel);
+            bucket.latest_write.fetch_max(hlc.0, Ordering::AcqRel);
         }
     }
 
     /// Upper bound on the timestamps of string writes to the key with `hash`.
-    pub(crate) fn row(&self, hash: u64) -> Hlc {
-        self.read(hash, |bucket| &bucket.row)
+    pub(crate) fn latest_write(&self, hash: u64) -> Hlc {
+        self.read(hash, |bucket| &bucket.latest_write)
     }
 
     /// Records that an RMW with timestamp `clock` begins on the key with `hash`. For any concurrent commit,
     /// either the RMW's read sees the row, or the commit sees the RMW through
     /// [`TimestampBounds::latest_rmw`]: both sides execute a full fence between their write and their read.
-    pub(crate) fn begin_rmw(&self, hash: u64, clock: Hlc) {
+    pub(crate) fn begin_rmw(&self, hash: u64, hlc: Hlc) {
         if let Some(bucket) = self.bucket(hash) {
-            bucket.rmw.fetch_max(clock.0, Ordering::SeqCst);
+            bucket.latest_rmw.fetch_max(hlc.0, Ordering::SeqCst);
         }
         fence(Ordering::SeqCst);
     }
 
     /// Upper bound on the timestamps of RMWs of the key with `hash`.
-    pub(crate) fn rmw(&self, hash: u64) -> Hlc {
-        self.read(hash, |bucket| &bucket.rmw)
+    pub(crate) fn latest_rmw(&self, hash: u64) -> Hlc {
+        self.read(hash, |bucket| &bucket.latest_rmw)
     }
 
     /// Records a primary failover: another node executes the RMWs of the key with `hash` that were requested
@@ -111,8 +111,8 @@ impl TimestampBounds {
 
     /// Records an RMW with an unknown outcome: other replicas may have or may still receive its row, with
     /// timestamp `clock`.
-    pub(crate) fn record_unknown_outcome(&self, hash: u64, clock: Hlc) {
-        self.unknown_outcomes.raise(hash, clock);
+    pub(crate) fn record_unknown_outcome(&self, hash: u64, hlc: Hlc) {
+        self.unknown_outcomes.raise(hash, hlc);
     }
 
     /// Upper bound on the timestamps of the key's RMWs with an unknown outcome.
@@ -120,8 +120,8 @@ impl TimestampBounds {
         self.initial.max(self.unknown_outcomes.newest(hash))
     }
 
-    fn read(&self, hash: u64, clock: impl Fn(&Bucket) -> &AtomicU64) -> Hlc {
-        let bound = self.bucket(hash).map_or(Hlc::ZERO, |bucket| Hlc(clock(bucket).load(Ordering::Acquire)));
+    fn read(&self, hash: u64, field: impl Fn(&Bucket) -> &AtomicU64) -> Hlc {
+        let bound = self.bucket(hash).map_or(Hlc::ZERO, |bucket| Hlc(field(bucket).load(Ordering::Acquire)));
         self.initial.max(bound)
     }
 

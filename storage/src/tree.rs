@@ -36,7 +36,7 @@ use crate::key::{SLOTS, Slot};
 use crate::record::Record;
 use crate::scan::PREFIX_END;
 use crate::slots::SlotSet;
-use crate::tree::leaves::{HEADS_END, Head, slot_of_head};
+use crate::tree::leaves::{ROOTS_END, Root, slot_of_root};
 use crate::tree::marks::{
     CommitGuard, DirtyMarks, SegmentMask, decode_mark, mark_key, segment_of, slot_and_bit,
 };
@@ -168,12 +168,12 @@ pub struct TreeStats {
 /// The in-memory state of the Merkle trees.
 pub(crate) struct MerkleTrees {
     pub(crate) marks: DirtyMarks,
-    heads: Mutex<Box<[Head]>>,
+    roots: Mutex<Box<[Root]>>,
     /// Held while the metadata record is written. Slots are added before their segments are marked dirty in
     /// memory.
     pub(crate) stale: Mutex<SlotSet>,
     /// Held while hashing.
-    pub(crate) hashing: Mutex<()>,
+    pub(crate) hashing_lock: Mutex<()>,
     /// The slot at which [`Store::refresh_tree`](crate::Store::refresh_tree) continues.
     pub(crate) next_slot: AtomicU32,
     marks_written: AtomicU64,
@@ -205,41 +205,41 @@ impl MerkleTrees {
     pub(crate) fn open(engine: &dyn Engine) -> Result<MerkleTrees, StorageError> {
         let stored = decode_stale(engine.get(Family::Meta, META_TREE.as_bytes())?.as_deref());
         let mut stale = stored.clone();
-        let mut heads = vec![Head::default(); usize::from(SLOTS)].into_boxed_slice();
-        let walked = engine.walk_range(Family::Tree, &[], Some(HEADS_END), &mut |key, value| {
-            let Some(slot) = slot_of_head(key) else { return Ok(Advance::Next) };
-            match (heads.get_mut(usize::from(slot)), Head::decode(value)) {
-                (Some(head), Some(stored)) => *head = stored,
+        let mut roots = vec![Root::default(); usize::from(SLOTS)].into_boxed_slice();
+        let result = engine.walk_range(Family::Tree, &[], Some(ROOTS_END), &mut |key, value| {
+            let Some(slot) = slot_of_root(key) else { return Ok(Advance::Next) };
+            match (roots.get_mut(usize::from(slot)), Root::decode(value)) {
+                (Some(root), Some(stored)) => *root = stored,
                 _ => stale.insert(slot),
             }
             Ok(Advance::Next)
         });
         let mut marked: Vec<(Slot, SegmentMask)> = Vec::new();
-        let mut newest = 0;
-        let walked = walked.and_then(|()| {
+        let mut newest_generation = 0;
+        let result = result.and_then(|()| {
             engine.walk_range(Family::Dirty, &[], None, &mut |key, _| {
                 let (segment, generation) = decode_mark(key)?;
                 marked.push(slot_and_bit(segment));
-                newest = newest.max(generation);
+                newest_generation = newest_generation.max(generation);
                 Ok(Advance::Next)
             })
         });
-        match walked {
+        match result {
             Err(StorageError::Corrupt { .. }) => stale = SlotSet::all(),
-            walked => walked?,
+            result => result?,
         }
         if stale != stored {
             let mut batch = Batch::default();
             put_stale(&stale, &mut batch);
             engine.write(batch.encoded(), false)?;
         }
-        let marks = DirtyMarks::new(newest + 1);
+        let marks = DirtyMarks::new(newest_generation + 1);
         marks.set(marked.into_iter().chain(stale.iter().map(|slot| (slot, SegmentMask::MAX))));
         Ok(MerkleTrees {
             marks,
-            heads: Mutex::new(heads),
+            roots: Mutex::new(roots),
             stale: Mutex::new(stale),
-            hashing: Mutex::default(),
+            hashing_lock: Mutex::default(),
             next_slot: AtomicU32::default(),
             marks_written: AtomicU64::default(),
             segments_hashed: AtomicU64::default(),
@@ -272,27 +272,27 @@ impl MerkleTrees {
     /// Waits for all commits in flight. This ends a generation, which requires the hashing lock. If hashing
     /// is in progress and `blocking` is not set, returns `false` without waiting.
     pub(crate) fn await_commits(&self, blocking: bool) -> bool {
-        let exclusive = if blocking { Some(self.hashing.lock()) } else { self.hashing.try_lock() };
+        let exclusive = if blocking { Some(self.hashing_lock.lock()) } else { self.hashing_lock.try_lock() };
         exclusive.map(|_exclusive| self.marks.take(&[])).is_some()
     }
 
-    pub(crate) fn head(&self, slot: Slot) -> Head {
-        self.heads.lock().get(usize::from(slot)).copied().unwrap_or_default()
+    pub(crate) fn root(&self, slot: Slot) -> Root {
+        self.roots.lock().get(usize::from(slot)).copied().unwrap_or_default()
     }
 
-    pub(crate) fn set_heads(&self, updated: impl IntoIterator<Item = (Slot, Head)>) {
-        let mut heads = self.heads.lock();
-        for (slot, head) in updated {
-            if let Some(own) = heads.get_mut(usize::from(slot)) {
-                *own = head;
+    pub(crate) fn set_roots(&self, updated: impl IntoIterator<Item = (Slot, Root)>) {
+        let mut roots = self.roots.lock();
+        for (slot, root) in updated {
+            if let Some(own) = roots.get_mut(usize::from(slot)) {
+                *own = root;
             }
         }
     }
 
     /// The slots whose trees have keys.
     pub(crate) fn slots_with_keys(&self) -> Vec<Slot> {
-        let heads = self.heads.lock();
-        (0..SLOTS).zip(heads.iter()).filter(|(_, head)| head.sum.keys > 0).map(|(slot, _)| slot).collect()
+        let roots = self.roots.lock();
+        (0..SLOTS).zip(roots.iter()).filter(|(_, root)| root.digest.keys > 0).map(|(slot, _)| slot).collect()
     }
 
     /// Adds `slots` to the stale set, which `write` persists together with the rest of `batch`. On return,
@@ -318,7 +318,7 @@ impl MerkleTrees {
         Ok(())
     }
 
-    pub(crate) fn note_hashed(&self, segments: u64, keys: u64) {
+    pub(crate) fn record_hashed(&self, segments: u64, keys: u64) {
         self.segments_hashed.fetch_add(segments, Ordering::Relaxed);
         self.keys_hashed.fetch_add(keys, Ordering::Relaxed);
     }
@@ -333,10 +333,10 @@ impl MerkleTrees {
             keys_hashed: load(&self.keys_hashed),
             ..TreeStats::default()
         };
-        for head in self.heads.lock().iter() {
-            stats.keys += head.sum.keys;
-            stats.leaves += head.leaves();
-            stats.bytes += head.bytes();
+        for root in self.roots.lock().iter() {
+            stats.keys += root.digest.keys;
+            stats.leaves += root.leaves();
+            stats.bytes += root.bytes();
         }
         stats
     }
@@ -351,7 +351,7 @@ pub(crate) struct PendingMarks<'a> {
 impl<'a> PendingMarks<'a> {
     /// Records that the batch is written, so its dirty marks are as durable as its rows. The commit stays in
     /// flight until the returned guard is dropped.
-    pub(crate) fn written(self) -> CommitGuard<'a> {
+    pub(crate) fn confirm_written(self) -> CommitGuard<'a> {
         for segment in &self.new_segments {
             let (slot, bit) = slot_and_bit(*segment);
             self.guard.set(slot, bit);

@@ -72,10 +72,10 @@ fn has_rows(table: &Path) -> bool {
 
 /// Corrupts every block.
 fn destroy(table: &Path) {
-    (0..table.metadata().unwrap().len() / 4_000).for_each(|block| flip(table, block * 4_000));
+    (0..table.metadata().unwrap().len() / 4_000).for_each(|block| flip_bit(table, block * 4_000));
 }
 
-fn flip(file: &Path, at: u64) {
+fn flip_bit(file: &Path, at: u64) {
     let opened = OpenOptions::new().read(true).write(true).open(file).unwrap();
     let mut byte = [0];
     opened.read_exact_at(&mut byte, at).unwrap();
@@ -95,22 +95,22 @@ fn read_all(store: &Store) -> BTreeMap<u64, Result<Option<u64>, StorageError>> {
     (0..KEYS).map(|number| (number, read(number))).collect()
 }
 
-fn failed(all: &BTreeMap<u64, Result<Option<u64>, StorageError>>) -> Vec<u64> {
+fn unreadable_keys(all: &BTreeMap<u64, Result<Option<u64>, StorageError>>) -> Vec<u64> {
     all.iter().filter(|(_, found)| found.is_err()).map(|(number, _)| *number).collect()
 }
 
 /// Simulates anti-entropy: stores all rows again and clears the repair marks.
-fn repair(store: &Store, newest: impl Fn(u64) -> u64) {
+fn repair(store: &Store, newest_round: impl Fn(u64) -> u64) {
     for number in 0..KEYS {
-        let (key, value) = (key(number), value(number, newest(number)));
-        commit(store, &[set(&key, newest(number), &value)]);
+        let (key, value) = (key(number), value(number, newest_round(number)));
+        commit(store, &[set(&key, newest_round(number), &value)]);
     }
     store.clear_marks(&store.marked_slots().unwrap()).unwrap();
 }
 
-fn check_repaired(store: &Store, newest: impl Fn(u64) -> u64) {
+fn check_repaired(store: &Store, newest_round: impl Fn(u64) -> u64) {
     for (number, found) in read_all(store) {
-        assert_eq!(found, Ok(Some(newest(number))));
+        assert_eq!(found, Ok(Some(newest_round(number))));
     }
     assert_eq!(store.corruption_stats().incomplete_slots, 0);
     let slots: Vec<PrefixRange> = (0..gyre_storage::SLOTS).map(PrefixRange::of_slot).collect();
@@ -153,7 +153,7 @@ fn a_store_with_a_corrupt_first_block_opens_and_rebuilds_its_key_filter_after_sa
     drop(populated_store(dir.path(), Level::LastLevel));
     for file in tables(dir.path()).into_iter().filter(|file| has_rows(file)) {
         // Corrupt the file's first block.
-        flip(&file, 100);
+        flip_bit(&file, 100);
     }
     let store =
         Store::open(&StoreOptions { block_cache_bytes: 1 << 10, ..StoreOptions::new(dir.path()) }).unwrap();
@@ -171,9 +171,9 @@ fn a_flipped_bit_makes_a_few_slots_unreadable_until_they_are_repaired() {
         let dir = tempfile::tempdir().unwrap();
         let store = populated_store(dir.path(), level);
         let table = tables(dir.path()).remove(0);
-        flip(&table, table.metadata().unwrap().len() / 3);
+        flip_bit(&table, table.metadata().unwrap().len() / 3);
         let before = read_all(&store);
-        let unreadable = failed(&before);
+        let unreadable = unreadable_keys(&before);
         assert!((1..400).contains(&unreadable.len()), "{} keys", unreadable.len());
         assert!(
             store.corruption_stats().needs_salvage
@@ -194,7 +194,7 @@ fn a_flipped_bit_makes_a_few_slots_unreadable_until_they_are_repaired() {
             );
         }
         // Salvage also loses the neighboring keys in the first and last slot of the gap.
-        assert!(failed(&after).len() <= unreadable.len() + 10);
+        assert!(unreadable_keys(&after).len() <= unreadable.len() + 10);
         assert!(store.scan(Some(0), 0, 1 << 32, 10_000, 1 << 30, false).is_err());
         assert!(
             store.read_for_repair(KeyRef::new(0, &key(unreadable[0]))).is_ok(),
@@ -203,7 +203,11 @@ fn a_flipped_bit_makes_a_few_slots_unreadable_until_they_are_repaired() {
 
         drop(store);
         let store = open(dir.path());
-        assert_eq!(failed(&read_all(&store)), failed(&after), "the same reads fail after a restart");
+        assert_eq!(
+            unreadable_keys(&read_all(&store)),
+            unreadable_keys(&after),
+            "the same reads fail after a restart"
+        );
         repair(&store, |_| 1);
         check_repaired(&store, |_| 1);
         store.compact().unwrap();
@@ -218,21 +222,21 @@ fn a_compaction_that_hits_corruption_does_not_stop_writes() {
         let dir = tempfile::tempdir().unwrap();
         let store = populated_store(dir.path(), level);
         let table = tables(dir.path()).remove(0);
-        flip(&table, table.metadata().unwrap().len() / 2);
+        flip_bit(&table, table.metadata().unwrap().len() / 2);
         store.compact().unwrap();
         put(&store, 0..100, 2);
         assert!(store.corruption_stats().needs_salvage && store.poisoned().is_none());
         store.salvage(true).unwrap();
         put(&store, 100..200, 2);
-        let newest = |number| if number < 200 { 2 } else { 1 };
+        let newest_round = |number| if number < 200 { 2 } else { 1 };
         for (number, found) in read_all(&store) {
-            assert!(found.is_err() || found == Ok(Some(newest(number))), "{number}: {found:?}");
+            assert!(found.is_err() || found == Ok(Some(newest_round(number))), "{number}: {found:?}");
         }
         store.compact().unwrap();
         put(&store, 0..1, 2);
         assert!(!store.corruption_stats().needs_salvage, "compactions run again");
-        repair(&store, newest);
-        check_repaired(&store, newest);
+        repair(&store, newest_round);
+        check_repaired(&store, newest_round);
     }
 }
 
@@ -241,7 +245,7 @@ fn writes_during_salvage_are_preserved() {
     let dir = tempfile::tempdir().unwrap();
     let store = populated_store(dir.path(), Level::LastLevel);
     let table = tables(dir.path()).remove(0);
-    flip(&table, table.metadata().unwrap().len() / 2);
+    flip_bit(&table, table.metadata().unwrap().len() / 2);
     let is_salvaged = AtomicBool::new(false);
     let last = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -271,21 +275,23 @@ fn salvage_without_replicas_keeps_older_rows_from_intact_files() {
     for has_replicas in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let store = populated_store(dir.path(), Level::LastLevel);
-        let deep = tables(dir.path()).remove(0);
+        let last_level_table = tables(dir.path()).remove(0);
         put(&store, 0..KEYS / 2, 2);
         drop(store);
         let store = open(dir.path());
-        let level0_table =
-            tables(dir.path()).into_iter().find(|table| has_rows(table) && *table != deep).unwrap();
+        let level0_table = tables(dir.path())
+            .into_iter()
+            .find(|table| has_rows(table) && *table != last_level_table)
+            .unwrap();
         destroy(&level0_table);
         // Bloom filters exclude the other keys from that file, except for a few false positives.
-        assert!((KEYS / 2..KEYS * 6 / 10).contains(&(failed(&read_all(&store)).len() as u64)));
+        assert!((KEYS / 2..KEYS * 6 / 10).contains(&(unreadable_keys(&read_all(&store)).len() as u64)));
         let lost = store.salvage(has_replicas).unwrap();
         assert!(lost.len() > 10_000);
         let after = read_all(&store);
         if has_replicas {
             assert!(
-                failed(&after).len() as u64 > KEYS * 9 / 10,
+                unreadable_keys(&after).len() as u64 > KEYS * 9 / 10,
                 "the surviving rows may be stale, so their reads must fail"
             );
         } else {
@@ -308,21 +314,22 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
             let (key, value) = (key(number), value(number, 2));
             commit(&store, &[Row { expiry: Some(expiry), ..set(&key, 2, &value) }]);
         }
-        let deep: Vec<Vec<u8>> = (0..3_000).map(|number| format!("{{deep}}{number}").into_bytes()).collect();
-        commit(&store, &deep.iter().map(|key| set(key, 3, b"v")).collect::<Vec<_>>());
+        let same_slot_keys: Vec<Vec<u8>> =
+            (0..3_000).map(|number| format!("{{deep}}{number}").into_bytes()).collect();
+        commit(&store, &same_slot_keys.iter().map(|key| set(key, 3, b"v")).collect::<Vec<_>>());
         store.refresh_tree(usize::MAX).unwrap();
         store.meta_put("document", &[7; 100]).unwrap();
     }
     drop(open(dir.path()));
-    let newest = |number| if number < 2_000 { 2 } else { 1 };
+    let newest_round = |number| if number < 2_000 { 2 } else { 1 };
     let (mut salvaged, mut rejected) = (0, 0);
     for table in tables(dir.path()) {
         let copy = copy_dir(dir.path());
         let corrupted = copy.path().join(table.file_name().unwrap());
-        flip(&corrupted, corrupted.metadata().unwrap().len() / 3);
+        flip_bit(&corrupted, corrupted.metadata().unwrap().len() / 3);
         let path = corrupted.display().to_string();
         let result = try_open(copy.path()).and_then(|store| {
-            let affects_rows = !failed(&read_all(&store)).is_empty();
+            let affects_rows = !unreadable_keys(&read_all(&store)).is_empty();
             let _ = (store.expired(expiry, 10_000), store.range_digests(&[PrefixRange::ALL]));
             if affects_rows || !store.corruption_stats().needs_salvage {
                 return Ok(());
@@ -330,7 +337,7 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
             let lost = store.salvage(true)?;
             assert!(lost.is_empty());
             assert_eq!(store.expired(expiry, 10_000).unwrap().len(), 2_000);
-            check_repaired(&store, newest);
+            check_repaired(&store, newest_round);
             salvaged += 1;
             Ok(())
         });
@@ -357,11 +364,11 @@ fn losing_a_file_of_deletions_does_not_resurrect_rows() {
     drop(store);
     let store = open(dir.path());
     let table = tables(dir.path()).into_iter().find(|table| !before.contains(table)).unwrap();
-    flip(&table, table.metadata().unwrap().len() / 3);
-    assert!(!failed(&read_all(&store)).is_empty());
+    flip_bit(&table, table.metadata().unwrap().len() / 3);
+    assert!(!unreadable_keys(&read_all(&store)).is_empty());
     store.salvage(true).unwrap();
     let after = read_all(&store);
-    assert!((1..400).contains(&failed(&after).len()));
+    assert!((1..400).contains(&unreadable_keys(&after).len()));
     for (number, found) in after {
         let expected = [None, Some(2), Some(1)][(number % 3) as usize];
         assert!(found.is_err() || found == Ok(expected), "{number}: {found:?}");
@@ -383,12 +390,12 @@ proptest! {
         is_compacted in any::<bool>(),
     ) {
         let dir = tempfile::tempdir().unwrap();
-        let mut newest = vec![1; KEYS as usize];
+        let mut newest_round = vec![1; KEYS as usize];
         let mut store = open(dir.path());
         put(&store, 0..KEYS, 1);
         for (round, (action, first, count)) in (2..).zip(rounds) {
             let numbers = (first..first + count).map(|number| number % KEYS);
-            numbers.clone().for_each(|number| newest[number as usize] = round);
+            numbers.clone().for_each(|number| newest_round[number as usize] = round);
             put(&store, numbers, round);
             match action {
                 0 => store.compact().unwrap(),
@@ -403,23 +410,23 @@ proptest! {
         let store = open(dir.path());
         let mut tables = tables(dir.path());
         tables.retain(|table| table.metadata().unwrap().len() > 64 << 10 && has_rows(table));
-        let newest = |number: u64| newest[number as usize];
-        for (table, part) in &flips {
+        let newest_round = |number: u64| newest_round[number as usize];
+        for (table, fraction) in &flips {
             let table = table.get(&tables);
-            flip(table, (table.metadata().unwrap().len() as f64 * part) as u64);
+            flip_bit(table, (table.metadata().unwrap().len() as f64 * fraction) as u64);
         }
         if is_compacted {
             let _ = store.compact();
         }
         let before = read_all(&store);
-        prop_assert!(failed(&before).is_empty() || store.corruption_stats().needs_salvage);
+        prop_assert!(unreadable_keys(&before).is_empty() || store.corruption_stats().needs_salvage);
         store.salvage(true).unwrap();
         let after = read_all(&store);
         for (number, found) in before.iter().chain(&after) {
-            prop_assert!(found.is_err() || *found == Ok(Some(newest(*number))), "{}: {:?}", number, found);
+            prop_assert!(found.is_err() || *found == Ok(Some(newest_round(*number))), "{}: {:?}", number, found);
         }
-        repair(&store, newest);
-        check_repaired(&store, newest);
+        repair(&store, newest_round);
+        check_repaired(&store, newest_round);
     }
 }
 
@@ -430,9 +437,9 @@ fn a_wrong_manifest_record_length_is_corruption_but_a_torn_tail_is_not() {
     let path = dir.path().join(std::fs::read_to_string(dir.path().join("CURRENT")).unwrap().trim());
     let (manifest, mut at) = (std::fs::read(&path).unwrap(), 0);
     while at < manifest.len() {
-        flip(&path, at as u64 + 5);
+        flip_bit(&path, at as u64 + 5);
         assert!(matches!(try_open(dir.path()), Err(StorageError::Corrupt { .. })), "the record at {at}");
-        flip(&path, at as u64 + 5);
+        flip_bit(&path, at as u64 + 5);
         at += 7 + usize::from(u16::from_le_bytes([manifest[at + 4], manifest[at + 5]]));
     }
     std::fs::write(&path, [&manifest[..], &manifest[..10]].concat()).unwrap();

@@ -16,18 +16,18 @@ const MIB: usize = 1 << 20;
 /// gigabytes.
 const PEAK_BYTES_MAX: u64 = 1 << 30;
 const KEY_TOO_LONG: &str = "ERR key name is too long";
-const KEY_REPEATED: &str = "ERR key name length times number of elements";
+const KEY_TIMES_ELEMENTS_ERROR: &str = "ERR key name length times number of elements";
 
 fn repeated(head: &str, tail: &str, times: usize) -> String {
     head.to_string() + &format!(" {tail}").repeat(times)
 }
 
-fn numbers(range: std::ops::Range<usize>) -> String {
+fn number_arguments(range: std::ops::Range<usize>) -> String {
     range.map(|number| format!(" {number}")).collect()
 }
 
-fn count(count: usize) -> Reply {
-    Reply::Integer(count.try_into().unwrap())
+fn integer_reply(value: usize) -> Reply {
+    Reply::Integer(value.try_into().unwrap())
 }
 
 #[track_caller]
@@ -91,10 +91,13 @@ fn an_overlong_key_name_is_rejected_without_side_effects() {
 fn key_name_length_times_element_count_is_limited_per_write() {
     let cluster = Cluster::start(1);
     let (mut client, key) = (cluster.client(0), "k".repeat(1024));
-    assert_fails(&client.run(&format!("SADD {key}{}", numbers(0..80_000))), KEY_REPEATED);
-    let halves = [0..40_000, 40_000..80_000].map(|half| format!("SADD {key}{}", numbers(half)));
-    assert_fails(&transaction(&mut client, halves), KEY_REPEATED);
-    assert_fails(&client.run(&format!("SETRANGE {key} 500000000 x")), KEY_REPEATED);
+    assert_fails(
+        &client.run(&format!("SADD {key}{}", number_arguments(0..80_000))),
+        KEY_TIMES_ELEMENTS_ERROR,
+    );
+    let halves = [0..40_000, 40_000..80_000].map(|half| format!("SADD {key}{}", number_arguments(half)));
+    assert_fails(&transaction(&mut client, halves), KEY_TIMES_ELEMENTS_ERROR);
+    assert_fails(&client.run(&format!("SETRANGE {key} 500000000 x")), KEY_TIMES_ELEMENTS_ERROR);
     assert_eq!(client.run("DBSIZE"), Reply::Integer(0));
 }
 
@@ -105,13 +108,15 @@ fn a_replica_catches_up_on_more_elements_than_one_write_may_have() {
     cluster.wait_until_marked_down(&[2]);
     let (mut client, key) = (cluster.client(0), "k".repeat(1024));
     for half in [0..36_000, 36_000..72_000] {
-        assert_eq!(client.run(&format!("SADD {key}{}", numbers(half))), count(36_000));
+        assert_eq!(client.run(&format!("SADD {key}{}", number_arguments(half))), integer_reply(36_000));
     }
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
     let mut client = cluster.client(2);
     assert_eq!(client.run("CONSISTENCY ALL"), Reply::ok());
-    eventually_equals("all replicas have the set", &count(72_000), || client.run(&format!("SCARD {key}")));
+    eventually_equals("all replicas have the set", &integer_reply(72_000), || {
+        client.run(&format!("SCARD {key}"))
+    });
 }
 
 #[test]
@@ -120,7 +125,7 @@ fn a_push_that_is_committed_outside_of_the_event_loop_wakes_a_blocked_client() {
     let (mut blocked, mut client, key) = (cluster.client(0), cluster.client(0), "k".repeat(1024));
     blocked.send_raw(&encode(&[b"BLPOP", key.as_bytes(), b"0"])).unwrap();
     eventually_equals("the client blocks", &"1".to_string(), || client.info("clients", "blocked_clients"));
-    assert_eq!(client.run(&format!("RPUSH {key}{}", numbers(0..1_000))), Reply::Integer(1_000));
+    assert_eq!(client.run(&format!("RPUSH {key}{}", number_arguments(0..1_000))), Reply::Integer(1_000));
     assert_eq!(blocked.receive().unwrap(), Reply::Array(vec![Reply::bulk(&key), Reply::bulk("0")]));
 }
 
@@ -133,21 +138,21 @@ fn repeated_keys_and_elements_take_bounded_memory() {
         format!("HSET hash f {value}"),
         format!("RPUSH list {value} {value}"),
         format!("XADD stream 1-1 f {value}"),
-        format!("SADD set{}", numbers(0..10_000)),
-        format!("PFADD sketch{}", numbers(0..5_000)),
+        format!("SADD set{}", number_arguments(0..10_000)),
+        format!("PFADD sketch{}", number_arguments(0..5_000)),
         "XGROUP CREATE stream g 0".into(),
         "XREADGROUP GROUP g c STREAMS stream >".into(),
     ] {
         assert_eq!(client.run(&line).error(), "");
     }
-    let streams = |head: &str| repeated(&repeated(head, "stream", 5_000), "0", 5_000);
+    let with_repeated_streams = |head: &str| repeated(&repeated(head, "stream", 5_000), "0", 5_000);
     for (line, error) in [
         (repeated("MGET", "string", 5_000), "OOM"),
         (repeated("SORT list ALPHA", "GET #", 5_000), "OOM"),
         (repeated("SORT list ALPHA STORE sorted", "GET #", 5_000), "OOM"),
         (format!("SORT set BY {value}*"), "OOM"),
-        (streams("XREAD STREAMS"), "OOM"),
-        (streams("XREADGROUP GROUP g c STREAMS"), "OOM"),
+        (with_repeated_streams("XREAD STREAMS"), "OOM"),
+        (with_repeated_streams("XREADGROUP GROUP g c STREAMS"), "OOM"),
         (repeated("HMGET hash", "f", 5_000), "ERR repeated elements"),
         (repeated("XCLAIM stream g c 0", "1-1", 5_000), "ERR repeated elements"),
         (repeated("SUNION", "set", 50_000), "ERR repeated keys"),
@@ -166,8 +171,8 @@ fn repeated_keys_and_elements_take_bounded_memory() {
     assert_eq!(client.run(&repeated("PFCOUNT", "sketch", 200_000)), client.run("PFCOUNT sketch"));
     assert_eq!(client.run(&repeated("PFMERGE merged", "sketch", 200_000)), Reply::ok());
     for (times, bits) in [(5_001, 5 * MIB), (5_000, 0)] {
-        assert_eq!(client.run(&repeated("BITOP XOR result", "string", times)), count(MIB));
-        assert_eq!(client.run("BITCOUNT result"), count(bits));
+        assert_eq!(client.run(&repeated("BITOP XOR result", "string", times)), integer_reply(MIB));
+        assert_eq!(client.run("BITCOUNT result"), integer_reply(bits));
     }
     assert_eq!(client.run("EXISTS sorted"), Reply::Integer(0));
     assert_bounded(&cluster.nodes[0]);
@@ -190,14 +195,14 @@ fn bitfield_touches_only_the_chunks_that_it_names() {
 fn sparse_strings_are_not_expanded_without_bound() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
-    let keys = numbers(0..20);
+    let keys = number_arguments(0..20);
     for key in keys.split_whitespace() {
-        assert_eq!(client.run(&format!("SETRANGE {key} {} x", 500 * MIB)), count(500 * MIB + 1));
+        assert_eq!(client.run(&format!("SETRANGE {key} {} x", 500 * MIB)), integer_reply(500 * MIB + 1));
     }
     for line in ["DUMP 0".into(), "COPY 0 d".into(), format!("BITOP OR d{keys}"), format!("MGET{keys}")] {
         assert_fails(&client.run(&line), "OOM");
     }
-    assert_eq!(client.run("DBSIZE"), count(20));
+    assert_eq!(client.run("DBSIZE"), integer_reply(20));
     assert_bounded(&cluster.nodes[0]);
 }
 
@@ -208,8 +213,9 @@ fn restore_rejects_payloads_that_expand_without_bound() {
         [(500_000, 10_000, "ERR group or consumer name"), (1_000, 100_000, "ERR consumer name length")]
     {
         let consumers = vec![StreamConsumer { name: vec![b'c'; name_bytes], seen_ms: 0, active_ms: None }];
-        let pending =
-            (1..=entries).map(|id| PendingEntry { id, consumer: 0, delivered_ms: 0, count: 1 }).collect();
+        let pending = (1..=entries)
+            .map(|id| PendingEntry { id, consumer: 0, delivered_ms: 0, delivery_count: 1 })
+            .collect();
         let groups =
             vec![ConsumerGroup { name: b"g".to_vec(), last_id: 0, entries_read: None, consumers, pending }];
         let dump = gyre_rdb::dump(&Value::Stream(StreamValue { groups, ..StreamValue::default() }));
@@ -225,7 +231,7 @@ fn restore_rejects_payloads_that_expand_without_bound() {
 fn a_transaction_over_the_budget_fails_as_a_whole() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
-    assert_eq!(client.run(&format!("SETRANGE big {} x", 16 * MIB)), count(16 * MIB + 1));
+    assert_eq!(client.run(&format!("SETRANGE big {} x", 16 * MIB)), integer_reply(16 * MIB + 1));
     for command in ["GET big", "COPY big copy{}"] {
         let commands = (0..1_000).map(|index| command.replace("{}", &index.to_string()));
         assert_fails(&transaction(&mut client, ["SET marker 1".into()].into_iter().chain(commands)), "OOM");
@@ -266,14 +272,14 @@ fn unread_replies_and_uploads_share_one_budget() {
     let cluster = Cluster::start_with(1, &["--http-port", &http_port.to_string()]);
     let mut client = cluster.client(0);
     client.pipeline(&[format!("SETRANGE large {} x", 500 * MIB), format!("SETRANGE medium {} x", 130 * MIB)]);
-    let mut hogs = Vec::new();
+    let mut slow_readers = Vec::new();
     for key in ["large", "medium"] {
-        let mut hog = TcpStream::connect(cluster.nodes[0].address()).unwrap();
-        hog.write_all(format!("GET {key}\r\n").repeat(1_000).as_bytes()).unwrap();
+        let mut slow_reader = TcpStream::connect(cluster.nodes[0].address()).unwrap();
+        slow_reader.write_all(format!("GET {key}\r\n").repeat(1_000).as_bytes()).unwrap();
         let mut first = [0];
-        hog.read_exact(&mut first).unwrap();
+        slow_reader.read_exact(&mut first).unwrap();
         assert_eq!(&first, b"$");
-        hogs.push(hog);
+        slow_readers.push(slow_reader);
     }
     // Less than 20 MiB of the budget is left.
     assert_fails(&client.run("GET medium"), "OOM");
@@ -295,7 +301,7 @@ fn unread_replies_and_uploads_share_one_budget() {
     assert_fails(&sender.receive().unwrap(), "OOM");
     assert_eq!(client.run("EXISTS k"), Reply::Integer(0));
 
-    drop(hogs);
+    drop(slow_readers);
     eventually("the budget is free again", || Some(put()).filter(|status| status == "204").ok_or(()));
     assert_eq!(client.call(&[b"SET", b"k", &value]), Reply::ok());
     assert_bounded(&cluster.nodes[0]);
@@ -308,7 +314,7 @@ fn many_clients_that_read_one_large_value_share_the_budget() {
     node.start(&["--http-port", &http_port.to_string()]);
     let mut client = node.client_when_ready();
     let value = vec![b'x'; 3 * MIB];
-    assert_eq!(client.call(&[b"HSET", b"hash", b"f", &value]), count(1));
+    assert_eq!(client.call(&[b"HSET", b"hash", b"f", &value]), integer_reply(1));
     assert_eq!(client.call(&[b"SET", b"string", &value]), Reply::ok());
     for (port, request) in
         [(node.port, "HGET hash f\r\n"), (http_port, "GET /kv/string HTTP/1.1\r\nHost: localhost\r\n\r\n")]
@@ -325,8 +331,8 @@ fn many_clients_that_read_one_large_value_share_the_budget() {
 #[test]
 fn bitfield_on_too_many_chunks_is_rejected() {
     let cluster = Cluster::start(1);
-    let steps: String = (0..100_000_u64).map(|chunk| format!(" SET u1 {} 1", chunk * 32_768)).collect();
-    assert_fails(&cluster.client(0).run(&format!("BITFIELD b{steps}")), "OOM");
+    let subcommands: String = (0..100_000_u64).map(|chunk| format!(" SET u1 {} 1", chunk * 32_768)).collect();
+    assert_fails(&cluster.client(0).run(&format!("BITFIELD b{subcommands}")), "OOM");
     assert_bounded(&cluster.nodes[0]);
 }
 
@@ -336,7 +342,7 @@ fn a_long_transaction_does_not_block_other_clients() {
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--workers", "1"]);
     let (mut busy, mut other) = (node.client_when_ready(), node.client());
-    busy.run(&format!("SADD set{}", numbers(0..20_000)));
+    busy.run(&format!("SADD set{}", number_arguments(0..20_000)));
     let slow = std::iter::repeat_n("SINTERCARD 2 set set".to_string(), 200);
     let (first, last) = ("CLIENT SETNAME running".to_string(), "CLIENT SETNAME done".to_string());
     std::thread::scope(|scope| {
@@ -385,7 +391,7 @@ fn disconnected_clients_count_toward_maxclients_until_their_commands_end() {
     let rejected: usize = admin.info("stats", "rejected_connections").parse().unwrap();
     assert!(rejected >= 150, "{rejected} were rejected");
     drop(holder);
-    eventually_equals("a new client is admitted", &Some(count(1)), || {
+    eventually_equals("a new client is admitted", &Some(integer_reply(1)), || {
         node.client().try_run("EXISTS hot").ok()
     });
 }
@@ -409,5 +415,5 @@ fn a_script_cannot_write_thousands_of_long_key_names() {
     let mut client = cluster.nodes[0].client();
     let script = "local name = string.rep('k', 65000) for i = 1, 1000 do redis.call('incr', name .. i) end";
     assert_fails(&eval(&mut client, script), "OOM");
-    assert_eq!(client.run("DBSIZE"), count(0));
+    assert_eq!(client.run("DBSIZE"), integer_reply(0));
 }

@@ -17,7 +17,7 @@ fn lock_down(client: &mut Client) {
 }
 
 /// Sends commands without credentials until `client`'s node knows the users. None of them may succeed.
-fn assert_grants_nothing(client: &mut Client) {
+fn assert_unauthenticated_commands_fail(client: &mut Client) {
     eventually("the node has loaded the ACL", || {
         let lines = ["AUTH default x", "HELLO 3", "CONFIG SET timeout 9", "ACL LIST", "PING", "GET secret"];
         let replies = lines.map(|line| client.run(line));
@@ -32,14 +32,17 @@ fn a_client_that_connects_to_a_joining_node_is_not_logged_in() {
     lock_down(&mut cluster.client(0));
     cluster.nodes[0].freeze();
     cluster.add(&[]);
-    let mut early = cluster.nodes[1].client_before_ready();
+    let mut early_client = cluster.nodes[1].client_before_ready();
     for line in ["PING", "CONFIG GET dir", "AUTH default x", "SUBSCRIBE news", "RESET"] {
-        assert!(early.run(line).error().starts_with("UNAVAILABLE the cluster has not formed"), "{line}");
+        assert!(
+            early_client.run(line).error().starts_with("UNAVAILABLE the cluster has not formed"),
+            "{line}"
+        );
     }
     cluster.nodes[0].thaw();
-    assert_grants_nothing(&mut early);
-    assert_eq!(early.run("AUTH admin p"), Reply::ok());
-    assert_eq!(early.run("GET secret"), Reply::bulk("42"));
+    assert_unauthenticated_commands_fail(&mut early_client);
+    assert_eq!(early_client.run("AUTH admin p"), Reply::ok());
+    assert_eq!(early_client.run("GET secret"), Reply::bulk("42"));
 }
 
 #[test]
@@ -49,13 +52,13 @@ fn the_users_survive_the_loss_of_all_their_replicas() {
     let mut admin = cluster.client(0);
     let ring = admin.run("GYRE RING KEY users");
     let id = ring.field("replicas").unwrap().clone().array()[0].field("id").unwrap().clone().text();
-    let lost = (0..3).find(|index| cluster.client(*index).status("node") == id).unwrap();
+    let lost_node = (0..3).find(|index| cluster.client(*index).status("node") == id).unwrap();
     lock_down(&mut admin);
-    cluster.nodes[lost].kill();
-    cluster.nodes[lost].lose_disk();
+    cluster.nodes[lost_node].kill();
+    cluster.nodes[lost_node].lose_disk();
     let seeds = seeds(&cluster.nodes);
-    cluster.nodes[lost].start(&[&flags[..], &["--seeds", &seeds, "--node-id", &id]].concat());
-    assert_grants_nothing(&mut cluster.nodes[lost].client_before_ready());
+    cluster.nodes[lost_node].start(&[&flags[..], &["--seeds", &seeds, "--node-id", &id]].concat());
+    assert_unauthenticated_commands_fail(&mut cluster.nodes[lost_node].client_before_ready());
     eventually("the ACL is restored to its replicas", || {
         let is_restored = |node: &Node| node.log().contains("restored them from this node's copy");
         cluster.nodes.iter().any(is_restored).then_some(()).ok_or(())
@@ -108,10 +111,10 @@ fn without_any_secret_a_peer_of_another_unix_user_is_rejected() {
     lock_down(&mut cluster.client(0));
     // This node waits for a seed that does not exist, so it never learns the users.
     let dir = tempfile::tempdir().unwrap();
-    let mut new = Node::new(dir.path(), "new");
-    new.start(&["--seeds", &format!("127.0.0.1:{}", ports::free())]);
-    new.client_before_ready();
-    for (index, node) in [&cluster.nodes[0], &new].into_iter().enumerate() {
+    let mut new_node = Node::new(dir.path(), "new");
+    new_node.start(&["--seeds", &format!("127.0.0.1:{}", ports::free())]);
+    new_node.client_before_ready();
+    for (index, node) in [&cluster.nodes[0], &new_node].into_iter().enumerate() {
         let mut outsider = Node::new(dir.path(), &format!("stranger{index}"));
         outsider.start(&["--seeds", &relay_as_other_user(node.peer_port)]);
         node.wait_for_log("runs as another Unix user");
@@ -123,17 +126,17 @@ fn a_user_that_is_created_again_does_not_inherit_connections() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >one ~* &* +@all");
-    let mut old = cluster.clients();
-    old.iter_mut().for_each(|client| assert_eq!(client.run("AUTH app one"), Reply::ok()));
+    let mut old_connections = cluster.clients();
+    old_connections.iter_mut().for_each(|client| assert_eq!(client.run("AUTH app one"), Reply::ok()));
     assert_eq!(admin.run("ACL SETUSER app reset on >one ~* &* +@all"), Reply::ok());
-    old.iter_mut().for_each(|client| {
+    old_connections.iter_mut().for_each(|client| {
         assert_eq!(client.run("GET k"), Reply::Null, "reset must not disconnect the user");
     });
     admin.run("MULTI");
     admin.run("ACL DELUSER app");
     admin.run("ACL SETUSER app on >two ~* &* +@all");
     assert_eq!(admin.run("EXEC"), Reply::Array(vec![Reply::Integer(1), Reply::ok()]));
-    old.iter_mut().for_each(|client| assert!(client.try_run("GET k").is_err()));
+    old_connections.iter_mut().for_each(|client| assert!(client.try_run("GET k").is_err()));
     assert!(cluster.client(1).run("AUTH app one").error().starts_with("WRONGPASS"));
 }
 

@@ -15,7 +15,7 @@ const KEYS: usize = 1_500;
 const FUNCTION: &[u8] = b"#!lua name=library\nredis.register_function('answer', function() return 42 end)";
 
 /// Runs `gyre ARGS DIR`. Returns its output, as an error if it fails.
-fn gyre(cluster: &Cluster, args: &str, dir: &Path) -> Result<String, String> {
+fn run_gyre(cluster: &Cluster, args: &str, dir: &Path) -> Result<String, String> {
     let args: Vec<&str> = args.split(' ').chain(dir.to_str()).collect();
     let output = cluster.nodes[0].run_cli(&args);
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -24,7 +24,7 @@ fn gyre(cluster: &Cluster, args: &str, dir: &Path) -> Result<String, String> {
 
 /// Takes a backup and returns its path.
 fn back_up(cluster: &Cluster, dir: &Path) -> PathBuf {
-    gyre(cluster, "backup", dir).unwrap().split_once(": ").unwrap().0.into()
+    run_gyre(cluster, "backup", dir).unwrap().split_once(": ").unwrap().0.into()
 }
 
 #[track_caller]
@@ -49,7 +49,7 @@ fn numbered(count: usize, format_item: impl Fn(usize) -> String, separator: &str
 fn sst_files(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let files = paths.flat_map(|path| if path.is_dir() { sst_files(&path) } else { vec![path] });
-    files.filter(|path| path.extension().is_some_and(|end| end == "sst")).collect()
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).collect()
 }
 
 /// Writes keys of every type. The hash, the list and the stream are large enough to be restored in several
@@ -86,40 +86,45 @@ fn contents(client: &mut Client) -> Vec<Reply> {
 
 #[test]
 fn a_backup_survives_the_loss_of_all_nodes_and_restores_into_a_cluster_of_another_size() {
-    let (old, dir) = (Cluster::start(4), tempfile::tempdir().unwrap());
-    let mut client = old.client(1);
+    let (old_cluster, dir) = (Cluster::start(4), tempfile::tempdir().unwrap());
+    let mut client = old_cluster.client(1);
     fill(&mut client);
     let script = client.call(&[b"SCRIPT", b"LOAD", b"return 7"]).text();
-    let first = back_up(&old, dir.path());
+    let first = back_up(&old_cluster, dir.path());
     run(&mut client, "DEL key:1; SET key:2 new; HDEL hash field:7; INCR counter; INCR busy");
     run(&mut client, "ACL SETUSER app on >secret ~* +@all");
     let expected = contents(&mut client);
-    let (counted, is_done) = (AtomicI64::new(0), AtomicBool::new(false));
+    let (last_count, is_done) = (AtomicI64::new(0), AtomicBool::new(false));
     let acknowledged = thread::scope(|scope| {
         scope.spawn(|| {
             for _ in (0..100_000).take_while(|_| !is_done.load(Ordering::SeqCst)) {
-                counted.store(client.run("INCR busy").integer(), Ordering::SeqCst);
+                last_count.store(client.run("INCR busy").integer(), Ordering::SeqCst);
             }
         });
-        eventually_equals("the counter is being incremented", &true, || counted.load(Ordering::SeqCst) > 10);
-        let acknowledged = counted.load(Ordering::SeqCst);
-        back_up(&old, dir.path());
+        eventually_equals("the counter is being incremented", &true, || {
+            last_count.load(Ordering::SeqCst) > 10
+        });
+        let acknowledged = last_count.load(Ordering::SeqCst);
+        back_up(&old_cluster, dir.path());
         is_done.store(true, Ordering::SeqCst);
         acknowledged
     });
-    drop(old);
+    drop(old_cluster);
     let largest =
         sst_files(&first).into_iter().map(|path| fs::metadata(path).unwrap()).max_by_key(|file| file.len());
     assert_eq!(largest.unwrap().nlink(), 2, "the second backup must hard-link the unchanged file");
     fs::remove_dir_all(first).unwrap();
 
-    let new = Cluster::start(2);
-    let mut client = new.client(1);
+    let new_cluster = Cluster::start(2);
+    let mut client = new_cluster.client(1);
     for had_keys in [false, true] {
-        assert_eq!(gyre(&new, "restore", dir.path()).unwrap().contains("deletes nothing"), had_keys);
-        let differs =
+        assert_eq!(
+            run_gyre(&new_cluster, "restore", dir.path()).unwrap().contains("deletes nothing"),
+            had_keys
+        );
+        let first_difference =
             contents(&mut client).iter().zip(&expected).position(|(actual, wanted)| actual != wanted);
-        assert_eq!(differs, None);
+        assert_eq!(first_difference, None);
     }
     assert!(client.run("INCR busy").integer() > acknowledged);
     assert_eq!(client.run("INCR counter"), Reply::Integer(7));
@@ -141,7 +146,7 @@ fn a_restore_does_not_undo_later_deletions_or_updates() {
          ZREM zset a; INCR counter; PERSIST expires; ACL DELUSER app; SELECT 3; FLUSHDB; SELECT 0",
     );
     let expected = contents(&mut client);
-    assert!(gyre(&cluster, "restore", dir.path()).unwrap().contains("flushed after the backup"));
+    assert!(run_gyre(&cluster, "restore", dir.path()).unwrap().contains("flushed after the backup"));
     assert_eq!(
         contents(&mut client).iter().zip(&expected).position(|(actual, wanted)| actual != wanted),
         None
@@ -151,38 +156,38 @@ fn a_restore_does_not_undo_later_deletions_or_updates() {
 
 #[test]
 fn a_backup_older_than_the_tombstone_grace_period_requires_an_empty_cluster() {
-    let (old, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
-    run(&mut old.client(0), "SET key 1");
-    back_up(&old, dir.path());
-    run(&mut old.client(0), "DEL key; CONFIG SET tombstone-grace 10");
+    let (old_cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    run(&mut old_cluster.client(0), "SET key 1");
+    back_up(&old_cluster, dir.path());
+    run(&mut old_cluster.client(0), "DEL key; CONFIG SET tombstone-grace 10");
     let error = eventually("the backup is rejected for its age", || {
-        gyre(&old, "restore", dir.path()).err().ok_or(())
+        run_gyre(&old_cluster, "restore", dir.path()).err().ok_or(())
     });
     assert!(error.contains("too old"), "{error}");
-    assert_eq!(old.client(0).run("EXISTS key"), Reply::Integer(0));
-    let new = Cluster::start_with(1, &["--tombstone-grace", "10"]);
-    gyre(&new, "restore", dir.path()).unwrap();
-    assert_eq!(new.client(0).run("GET key"), Reply::bulk("1"));
-    assert_rejected(gyre(&new, "restore", dir.path()), "too old");
-    gyre(&new, "restore --allow-resurrection", dir.path()).unwrap();
+    assert_eq!(old_cluster.client(0).run("EXISTS key"), Reply::Integer(0));
+    let new_cluster = Cluster::start_with(1, &["--tombstone-grace", "10"]);
+    run_gyre(&new_cluster, "restore", dir.path()).unwrap();
+    assert_eq!(new_cluster.client(0).run("GET key"), Reply::bulk("1"));
+    assert_rejected(run_gyre(&new_cluster, "restore", dir.path()), "too old");
+    run_gyre(&new_cluster, "restore --allow-resurrection", dir.path()).unwrap();
 }
 
 #[test]
 fn a_backup_tolerates_one_down_replica_and_merges_into_a_cluster_in_use() {
-    let (mut old, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
-    run(&mut old.client(0), "MSET lost 1 deleted 1 changed 1; INCRBY counter 5; SADD set a");
-    old.nodes[2].kill();
-    old.wait_until_marked_down(&[2]);
-    assert!(gyre(&old, "backup", dir.path()).unwrap().contains("is down"));
-    assert_rejected(gyre(&old, "restore", dir.path()), "all nodes must be up");
-    old.nodes[1].kill();
-    old.wait_until_marked_down(&[1, 2]);
-    assert_rejected(gyre(&old, "backup", dir.path()), "too few replicas");
+    let (mut old_cluster, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
+    run(&mut old_cluster.client(0), "MSET lost 1 deleted 1 changed 1; INCRBY counter 5; SADD set a");
+    old_cluster.nodes[2].kill();
+    old_cluster.wait_until_marked_down(&[2]);
+    assert!(run_gyre(&old_cluster, "backup", dir.path()).unwrap().contains("is down"));
+    assert_rejected(run_gyre(&old_cluster, "restore", dir.path()), "all nodes must be up");
+    old_cluster.nodes[1].kill();
+    old_cluster.wait_until_marked_down(&[1, 2]);
+    assert_rejected(run_gyre(&old_cluster, "backup", dir.path()), "too few replicas");
 
-    let new = Cluster::start(1);
-    let mut client = new.client(0);
+    let new_cluster = Cluster::start(1);
+    let mut client = new_cluster.client(0);
     run(&mut client, "GET lost; MSET deleted 2 changed 2; DEL deleted; INCR counter; SADD set b");
-    gyre(&new, "restore", dir.path()).unwrap();
+    run_gyre(&new_cluster, "restore", dir.path()).unwrap();
     assert_eq!(run(&mut client, "GET lost; GET changed; GET counter"), ["1", "2", "6"].map(Reply::bulk));
     assert_eq!(run(&mut client, "EXISTS deleted; SCARD set"), [0, 2].map(Reply::Integer));
 }
@@ -202,49 +207,50 @@ fn keys_that_lost_all_replicas_can_be_restored_into_the_same_cluster() {
     cluster.wait_until_ready();
     let exists = format!("EXISTS {}", numbered(100, |n| format!("key:{n}"), " "));
     eventually_equals("some keys are lost", &true, || matches!(client.run(&exists), Reply::Integer(..100)));
-    gyre(&cluster, "restore", dir.path()).unwrap();
+    run_gyre(&cluster, "restore", dir.path()).unwrap();
     eventually_equals("all keys are restored", &Reply::Integer(100), || client.run(&exists));
 }
 
 #[test]
 fn corruption_in_a_backup_is_detected() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
-    assert_rejected(gyre(&cluster, "restore", dir.path()), "no backup");
+    assert_rejected(run_gyre(&cluster, "restore", dir.path()), "no backup");
     fill(&mut cluster.client(0));
     let all = sst_files(&back_up(&cluster, dir.path()));
-    let table = all.iter().max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
-    let mut bytes = fs::read(table).unwrap();
+    let sst_file = all.iter().max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
+    let mut bytes = fs::read(sst_file).unwrap();
     bytes[100] ^= 1;
-    fs::write(table, &bytes).unwrap();
-    assert_rejected(gyre(&cluster, "restore", dir.path()), "corrupt");
-    assert_rejected(gyre(&cluster, "backup", dir.path()), "corrupt");
+    fs::write(sst_file, &bytes).unwrap();
+    assert_rejected(run_gyre(&cluster, "restore", dir.path()), "corrupt");
+    assert_rejected(run_gyre(&cluster, "backup", dir.path()), "corrupt");
     assert!(!dir.path().join(".part").exists());
-    fs::write(table, &bytes[..100]).unwrap();
-    assert_rejected(gyre(&cluster, "restore", dir.path()), "file size does not match");
+    fs::write(sst_file, &bytes[..100]).unwrap();
+    assert_rejected(run_gyre(&cluster, "restore", dir.path()), "file size does not match");
 }
 
 #[test]
 fn corruption_that_resembles_a_truncated_log_is_detected() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     run(&mut cluster.client(0), "SET key value");
-    let table = sst_files(&back_up(&cluster, dir.path())).remove(0);
-    let log = table.with_file_name(fs::read_to_string(table.with_file_name("CURRENT")).unwrap().trim());
-    let mut bytes = fs::read(&log).unwrap();
+    let sst_file = sst_files(&back_up(&cluster, dir.path())).remove(0);
+    let manifest =
+        sst_file.with_file_name(fs::read_to_string(sst_file.with_file_name("CURRENT")).unwrap().trim());
+    let mut bytes = fs::read(&manifest).unwrap();
     // RocksDB's MANIFEST is a log. A record's header is a 4-byte checksum, a 2-byte length and a type. Make
     // the last record extend past the end of the file.
-    let next = |at: &usize| {
-        let end = at + 7 + usize::from(u16::from_le_bytes([bytes[at + 4], bytes[at + 5]]));
+    let next_record = |offset: &usize| {
+        let end = offset + 7 + usize::from(u16::from_le_bytes([bytes[offset + 4], bytes[offset + 5]]));
         (end < bytes.len()).then_some(end)
     };
-    let last = std::iter::successors(Some(0), next).last().unwrap();
+    let last = std::iter::successors(Some(0), next_record).last().unwrap();
     bytes[last + 5] ^= 0x20;
-    fs::write(&log, bytes).unwrap();
-    assert_rejected(gyre(&cluster, "restore", dir.path()), "the checksum does not match");
+    fs::write(&manifest, bytes).unwrap();
+    assert_rejected(run_gyre(&cluster, "restore", dir.path()), "the checksum does not match");
 }
 
 #[test]
 fn a_url_is_rejected_as_a_backup_directory() {
-    assert_rejected(gyre(&Cluster::start(1), "backup", Path::new("s3://bucket")), "not a URL");
+    assert_rejected(run_gyre(&Cluster::start(1), "backup", Path::new("s3://bucket")), "not a URL");
 }
 
 #[test]
@@ -258,8 +264,8 @@ fn a_checkpoint_is_private_to_its_connection_and_is_deleted_with_it() {
         assert_eq!(client.run(&format!("GYRE BACKUP {name} 0")).error(), "ERR invalid checkpoint file name");
     }
     assert_ne!(other.run("GYRE BACKUP CURRENT 0").error(), "");
-    let future = Record::from_register(Version { hlc: Hlc(u64::MAX), node: 1 }, None, Some(b"v"));
-    for (rows, reason) in [(future.encoded(), "future"), (b"", "Bad data"), (b"\xff", "Bad data")] {
+    let future_record = Record::from_register(Version { hlc: Hlc(u64::MAX), node: 1 }, None, Some(b"v"));
+    for (rows, reason) in [(future_record.encoded(), "future"), (b"", "Bad data"), (b"\xff", "Bad data")] {
         assert!(client.call(&[b"GYRE", b"RESTORE", b"k", b"0", rows]).error().contains(reason), "{reason}");
     }
     drop(client);
@@ -268,7 +274,8 @@ fn a_checkpoint_is_private_to_its_connection_and_is_deleted_with_it() {
     });
     run(&mut other, "GYRE BACKUP; ACL SETUSER app on nopass ~u* +@all");
     run(&mut other, "ACL SETUSER backup on >secret %R~* +gyre|status +gyre|ring +gyre|backup");
-    gyre(&cluster, "backup --user backup --password secret", tempfile::tempdir().unwrap().path()).unwrap();
+    run_gyre(&cluster, "backup --user backup --password secret", tempfile::tempdir().unwrap().path())
+        .unwrap();
     run(&mut other, "AUTH app any");
     assert!(other.run("GYRE BACKUP").error().starts_with("NOPERM"));
     assert!(other.run("GYRE RESTORE users 254 rows").error().contains("with all permissions"));

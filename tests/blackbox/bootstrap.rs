@@ -102,10 +102,10 @@ fn a_joining_node_serves_requests_immediately_and_is_assigned_slots() {
     eventually_equals("the new node serves reads", &Reply::bulk("v"), || client.run("GET k"));
     assert_eq!(client.run("SET k w"), Reply::ok());
     assert_eq!(cluster.client(1).run("GET k"), Reply::bulk("w"));
-    let own = client.run("CLUSTER MYID").text();
+    let own_id = client.run("CLUSTER MYID").text();
     let mut has_slots = || {
         let lines = client.run("CLUSTER NODES").text();
-        let line = lines.lines().find(|line| line.starts_with(&own)).unwrap();
+        let line = lines.lines().find(|line| line.starts_with(&own_id)).unwrap();
         !line.ends_with("connected")
     };
     eventually_within(Duration::from_secs(120), "the new node owns slots", || {

@@ -7,7 +7,7 @@ use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals
 
 const KEYS: usize = 200;
 
-fn write(client: &mut Client, value: &str) {
+fn write_keys(client: &mut Client, value: &str) {
     let lines: Vec<String> = (0..KEYS).map(|key| format!("SET key:{key} {value}")).collect();
     assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
 }
@@ -41,7 +41,7 @@ fn assert_fenced(node: &mut Node) {
 #[test]
 fn clones_of_a_whole_cluster_do_not_affect_the_original() {
     let mut cluster = Cluster::start(3);
-    write(&mut cluster.client(0), "original");
+    write_keys(&mut cluster.client(0), "original");
     for node in &mut cluster.nodes {
         assert!(node.terminate().success());
     }
@@ -77,7 +77,7 @@ fn clones_of_a_whole_cluster_do_not_affect_the_original() {
 fn a_clone_of_a_running_node_is_rejected() {
     for count in [1, 3] {
         let mut cluster = Cluster::start(count);
-        write(&mut cluster.client(0), "original");
+        write_keys(&mut cluster.client(0), "original");
         let (_dir, mut clones) = clones(&cluster.nodes[..1]);
         clones[0].start(&["--seeds", &seeds(&cluster.nodes)]);
         assert_fenced(&mut clones[0]);
@@ -89,7 +89,7 @@ fn a_clone_of_a_running_node_is_rejected() {
 #[test]
 fn the_process_that_starts_later_is_rejected_even_if_it_is_the_original() {
     let mut cluster = Cluster::start(3);
-    write(&mut cluster.client(0), "first");
+    write_keys(&mut cluster.client(0), "first");
     assert!(cluster.nodes[2].terminate().success());
     let (_dir, mut clones) = clones(&cluster.nodes[2..]);
     let seeds = seeds(&cluster.nodes);
@@ -97,7 +97,7 @@ fn the_process_that_starts_later_is_rejected_even_if_it_is_the_original() {
     let mut client = clones[0].client_when_ready();
     eventually_equals("the clone has replaced the original", &0, || clones[0].down_count());
     eventually_equals("the clone accepts writes", &Reply::ok(), || client.run("SET moved yes"));
-    write(&mut client, "second");
+    write_keys(&mut client, "second");
 
     cluster.nodes[2].restart();
     assert_fenced(&mut cluster.nodes[2]);
@@ -117,7 +117,7 @@ fn the_process_that_starts_later_is_rejected_even_if_it_is_the_original() {
 #[test]
 fn a_node_with_a_stale_data_directory_rejoins_immediately_but_serves_no_stale_read() {
     let mut cluster = Cluster::start(3);
-    write(&mut cluster.client(0), "old");
+    write_keys(&mut cluster.client(0), "old");
     assert_eq!(cluster.client(2).run("INCRBY counter 5"), Reply::Integer(5));
     cluster.nodes[2].terminate();
     let (_dir, backup) = clones(&cluster.nodes[2..]);
@@ -129,7 +129,7 @@ fn a_node_with_a_stale_data_directory_rejoins_immediately_but_serves_no_stale_re
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
     let before = incarnation(&mut cluster.client(2));
-    write(&mut cluster.client(2), "new");
+    write_keys(&mut cluster.client(2), "new");
     assert_eq!(cluster.client(2).run("INCRBY counter 5"), Reply::Integer(10));
     cluster.nodes[2].terminate();
 
@@ -178,7 +178,7 @@ fn a_rolling_restart_never_triggers_identity_fencing() {
 fn a_clone_can_become_a_separate_cluster_that_survives_a_restart() {
     let cluster = Cluster::start(3);
     let mut original = cluster.client(0);
-    write(&mut original, "original");
+    write_keys(&mut original, "original");
     assert_eq!(original.run("SELECT 1"), Reply::ok());
     assert_eq!(original.run("SET flushed v"), Reply::ok());
     assert_eq!(original.run("FLUSHDB"), Reply::ok());
@@ -193,7 +193,7 @@ fn a_clone_can_become_a_separate_cluster_that_survives_a_restart() {
     for name in ["cluster-id", "node"] {
         assert_ne!(clone.status(name), original.status(name));
     }
-    write(&mut clone, "tried");
+    write_keys(&mut clone, "tried");
     let node = clone.status("node");
     clones[0].terminate();
     clones[0].restart();
@@ -210,7 +210,7 @@ fn a_clone_can_become_a_separate_cluster_that_survives_a_restart() {
 fn clones_of_all_nodes_form_a_new_cluster_with_all_keys() {
     let mut cluster = Cluster::start(5);
     let mut original = cluster.client(0);
-    write(&mut original, "original");
+    write_keys(&mut original, "original");
     for node in &mut cluster.nodes {
         node.terminate();
     }
@@ -240,7 +240,7 @@ fn clones_of_all_nodes_form_a_new_cluster_with_all_keys() {
 #[test]
 fn a_clone_with_data_cannot_join_an_existing_cluster() {
     let cluster = Cluster::start(3);
-    write(&mut cluster.client(0), "original");
+    write_keys(&mut cluster.client(0), "original");
     let (_dir, mut clones) = clones(&cluster.nodes[..1]);
     clones[0].start(&["--new-cluster", "--seeds", &seeds(&cluster.nodes)]);
     assert!(!clones[0].wait_for_exit().success());
@@ -252,7 +252,7 @@ fn a_clone_with_data_cannot_join_an_existing_cluster() {
 #[test]
 fn nodes_find_each_other_through_their_seeds_after_all_addresses_change() {
     let mut cluster = Cluster::start(3);
-    write(&mut cluster.client(0), "kept");
+    write_keys(&mut cluster.client(0), "kept");
     for node in &mut cluster.nodes {
         node.terminate();
         node.reassign_ports();

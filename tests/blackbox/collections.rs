@@ -87,17 +87,17 @@ fn a_large_collection_can_be_read_through_a_non_replica() {
 /// Large writes are committed by a background thread that may block on disk I/O.
 #[test]
 fn large_writes_to_a_collection_keep_its_replicas_identical() {
-    const NUMBER: usize = 10_000;
+    const ELEMENT_COUNT: usize = 10_000;
     let mut cluster = Cluster::start(3);
-    let [one, two, _] = &mut cluster.clients()[..] else { panic!("expected three nodes") };
+    let [first, second, _] = &mut cluster.clients()[..] else { panic!("expected three nodes") };
     let long = "x".repeat(300_000);
-    one.run("HSET hash short 1");
-    assert_eq!(one.run(&format!("HSET hash long {long}")), Reply::Integer(1));
-    let members: Vec<String> = (0..NUMBER).map(|number| format!("member-{number}")).collect();
-    assert_eq!(two.run(&format!("RPUSH list {}", members.join(" "))).integer(), 10_000);
-    two.run("RENAME list feed");
-    one.run("LTRIM feed 0 99");
-    assert_eq!(one.run(&format!("SADD set {}", members.join(" "))).integer(), 10_000);
+    first.run("HSET hash short 1");
+    assert_eq!(first.run(&format!("HSET hash long {long}")), Reply::Integer(1));
+    let members: Vec<String> = (0..ELEMENT_COUNT).map(|number| format!("member-{number}")).collect();
+    assert_eq!(second.run(&format!("RPUSH list {}", members.join(" "))).integer(), 10_000);
+    second.run("RENAME list feed");
+    first.run("LTRIM feed 0 99");
+    assert_eq!(first.run(&format!("SADD set {}", members.join(" "))).integer(), 10_000);
     let check = |client: &mut Client| {
         assert_eq!(client.run("HGET hash long"), Reply::bulk(&long));
         assert_eq!(client.run("HLEN hash"), Reply::Integer(2));
@@ -106,16 +106,16 @@ fn large_writes_to_a_collection_keep_its_replicas_identical() {
     };
     cluster.clients().iter_mut().for_each(check);
     cluster.nodes[2].kill();
-    two.run(&format!("HSET hash long {long} other {long}"));
-    two.run("HDEL hash other");
+    second.run(&format!("HSET hash long {long} other {long}"));
+    second.run("HDEL hash other");
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
     cluster.nodes[1].kill();
-    let mut last = cluster.client(2);
+    let mut restarted = cluster.client(2);
     eventually_equals("the restarted node returns the missed writes", &Reply::Integer(2), || {
-        last.run("HLEN hash")
+        restarted.run("HLEN hash")
     });
-    check(&mut last);
+    check(&mut restarted);
 }
 
 #[test]

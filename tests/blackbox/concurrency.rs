@@ -11,11 +11,12 @@ fn concurrent_increments_through_all_nodes_are_each_applied_once() {
     const PER_CLIENT: usize = 150;
     let cluster = Cluster::start(3);
     let replies: Vec<i64> = thread::scope(|scope| {
-        let count = |client: &mut Client| -> Vec<i64> {
+        let increment_repeatedly = |client: &mut Client| -> Vec<i64> {
             (0..PER_CLIENT).map(|_| client.run("INCR hits").integer()).collect()
         };
         let clients = cluster.clients().into_iter().chain(cluster.clients());
-        let threads: Vec<_> = clients.map(|mut client| scope.spawn(move || count(&mut client))).collect();
+        let threads: Vec<_> =
+            clients.map(|mut client| scope.spawn(move || increment_repeatedly(&mut client))).collect();
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
     let expected = 6 * PER_CLIENT;

@@ -16,13 +16,13 @@ fn assert_survives_kill_under_load(fsync: &str) {
         let threads: Vec<_> = clients
             .iter_mut()
             .enumerate()
-            .map(|(number, client)| {
+            .map(|(writer, client)| {
                 scope.spawn(move || {
-                    let is_ok = |key: &usize| {
-                        let line = format!("SET w{number}:{key} value:{key}");
+                    let try_write = |key: &usize| {
+                        let line = format!("SET w{writer}:{key} value:{key}");
                         client.try_run(&line).is_ok_and(|reply| reply == Reply::ok())
                     };
-                    (0..1_000_000).take_while(is_ok).count()
+                    (0..1_000_000).take_while(try_write).count()
                 })
             })
             .collect();
@@ -37,10 +37,10 @@ fn assert_survives_kill_under_load(fsync: &str) {
     node.restart();
     let mut client = node.client_when_ready();
     eventually_equals("the restarted node serves requests", &Reply::bulk("v"), || client.run("GET ready"));
-    for (number, count) in acknowledged.into_iter().enumerate() {
-        let lines: Vec<String> = (0..count).map(|key| format!("GET w{number}:{key}")).collect();
+    for (writer, count) in acknowledged.into_iter().enumerate() {
+        let lines: Vec<String> = (0..count).map(|key| format!("GET w{writer}:{key}")).collect();
         for (key, reply) in client.pipeline(&lines).into_iter().enumerate() {
-            assert_eq!(reply, Reply::bulk(&format!("value:{key}")), "w{number}:{key} of {count}");
+            assert_eq!(reply, Reply::bulk(&format!("value:{key}")), "w{writer}:{key} of {count}");
         }
     }
 }

@@ -13,12 +13,12 @@ fn fill(client: &mut Client, keys: Range<usize>, command: impl Fn(usize, &str) -
     }
 }
 
-fn existing(client: &mut Client, keys: Range<usize>) -> i64 {
+fn count_existing(client: &mut Client, keys: Range<usize>) -> i64 {
     let lines: Vec<String> = keys.map(|key| format!("EXISTS k:{key}")).collect();
     client.pipeline(&lines).into_iter().map(Reply::integer).sum()
 }
 
-fn info(client: &mut Client, section: &str, name: &str) -> i64 {
+fn info_number(client: &mut Client, section: &str, name: &str) -> i64 {
     client.info(section, name).parse().unwrap()
 }
 
@@ -44,11 +44,11 @@ fn lfu_keeps_keys_read_on_any_node_and_evicts_the_rest_from_all_replicas() {
     // reported the reads to the other node.
     clients[0].run("CONSISTENCY ONE");
     for (limit, line) in [("500kb", "max-data is reached"), ("1gb", "below max-data again")] {
-        (0..32).for_each(|_| assert_eq!(existing(&mut clients[0], 0..100), 100));
+        (0..32).for_each(|_| assert_eq!(count_existing(&mut clients[0], 0..100), 100));
         set_everywhere(&mut clients, &format!("max-data {limit} maxmemory-policy volatile-lfu"));
         cluster.nodes[..2].iter().for_each(|node| node.wait_for_log(line));
     }
-    assert!(info(&mut clients[0], "memory", "used_data") > 2_000_000);
+    assert!(info_number(&mut clients[0], "memory", "used_data") > 2_000_000);
     set_everywhere(&mut clients, "max-data 500kb maxmemory-policy allkeys-lfu");
     eventually_equals("enough keys are evicted", &true, || clients[1].run("DBSIZE").integer() < 500);
     set_everywhere(&mut clients, "max-data 0");
@@ -56,13 +56,14 @@ fn lfu_keeps_keys_read_on_any_node_and_evicts_the_rest_from_all_replicas() {
     cluster.wait_until_ready();
     let mut restarted = cluster.client(2);
     restarted.run("CONSISTENCY ALL");
-    let remaining = existing(&mut restarted, 0..2_000);
+    let remaining = count_existing(&mut restarted, 0..2_000);
     assert!((150..500).contains(&remaining), "{remaining}");
     eventually_equals("each evicted key is counted once", &2_000, || {
-        let evicted: i64 = clients.iter_mut().map(|client| info(client, "stats", "evicted_keys")).sum();
-        evicted + existing(&mut restarted, 0..2_000)
+        let evicted: i64 =
+            clients.iter_mut().map(|client| info_number(client, "stats", "evicted_keys")).sum();
+        evicted + count_existing(&mut restarted, 0..2_000)
     });
-    assert_eq!(existing(&mut restarted, 0..100), 100);
+    assert_eq!(count_existing(&mut restarted, 0..100), 100);
     assert_eq!(restarted.run(&format!("EVALSHA {script} 0")), Reply::Integer(1));
 }
 

@@ -20,19 +20,19 @@ fn expired_collections_are_deleted_on_every_replica() {
     assert_eq!(clients[1].run("PERSIST h:0"), Reply::Integer(1));
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
-    let state = format!("{:?}", Reply::bulk("deleted"));
-    let deleted = |client: &mut Client| {
+    let deleted_state = format!("{:?}", Reply::bulk("deleted"));
+    let count_deleted = |client: &mut Client| {
         let lines: Vec<String> = (0..KEYS).map(|key| format!("GYRE REPLICAS h:{key}")).collect();
         let replies = client.pipeline(&lines);
-        replies.iter().map(|reply| format!("{reply:?}").matches(&state).count()).sum::<usize>()
+        replies.iter().map(|reply| format!("{reply:?}").matches(&deleted_state).count()).sum::<usize>()
     };
     eventually_equals("two replicas have deleted the expired keys", &(2 * (KEYS - 1)), || {
-        deleted(&mut clients[0])
+        count_deleted(&mut clients[0])
     });
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
     eventually_equals("all three replicas have deleted the expired keys", &(3 * (KEYS - 1)), || {
-        deleted(&mut clients[0])
+        count_deleted(&mut clients[0])
     });
     assert_eq!(clients[0].run("HGET h:0 field"), Reply::bulk("value"));
 }

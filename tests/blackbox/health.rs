@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::operator::http;
+use crate::operator::http_get;
 use crate::support::cluster::seeds;
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, ports};
 
@@ -36,16 +36,16 @@ fn a_node_is_healthy_only_while_all_slots_have_a_quorum() {
     let down = format!("down: {}", nodes[2].address());
     assert!(!output.status.success() && text.contains("need all") && text.contains(&down), "{text}");
     assert_eq!(health_state(&mut client), "ok");
-    assert!(http(http_port, "/healthz").unwrap().0.contains(" 200 "));
+    assert!(http_get(http_port, "/healthz").unwrap().0.contains(" 200 "));
 
     nodes[1].kill();
     eventually_equals("two nodes are marked down", &2, || nodes[0].down_count());
     assert_eq!(health_state(&mut client), "unavailable");
-    let (line, body) = http(http_port, "/healthz").unwrap();
+    let (line, body) = http_get(http_port, "/healthz").unwrap();
     assert!(line.contains(" 503 ") && body.starts_with("unavailable: 16384 of 16384 slots"), "{line} {body}");
     let text = String::from_utf8(nodes[0].run_cli(&["status"]).stdout).unwrap();
     assert!(text.contains(&format!("State    {}", body.trim())), "{text}");
-    let metrics = http(http_port, "/metrics").unwrap().1;
+    let metrics = http_get(http_port, "/metrics").unwrap().1;
     assert!(metrics.contains("gyre_health{state=\"unavailable\"} 1"), "{metrics}");
     assert_eq!(nodes[0].cluster_info().unwrap().0, "fail");
 }
@@ -77,8 +77,8 @@ fn health_is_unavailable_as_soon_as_frozen_peers_cause_rejections() {
 fn a_node_waiting_for_a_seed_reports_the_seed_and_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let other = Cluster::start(1);
-    let (missing, client_port) = (ports::free(), other.nodes[0].port);
-    for (seed, reason) in [(missing, "refused"), (client_port, "that is a port for clients")] {
+    let (unused_port, client_port) = (ports::free(), other.nodes[0].port);
+    for (seed, reason) in [(unused_port, "refused"), (client_port, "that is a port for clients")] {
         let seed = format!("127.0.0.1:{seed}");
         let mut node = Node::new(dir.path(), &seed);
         node.start(&["--seeds", &seed]);
@@ -109,7 +109,7 @@ fn an_operator_is_warned_before_the_disk_is_full() {
     node.wait_for_log(WARNING);
     let text = String::from_utf8(node.run_cli(&["status"]).stdout).unwrap();
     assert!(text.contains(&format!("WARNING  {WARNING}")), "{text}");
-    let metrics = http(http_port, "/metrics").unwrap().1;
+    let metrics = http_get(http_port, "/metrics").unwrap().1;
     let gauge = |name: &str| {
         let value = metrics.lines().find_map(|line| line.strip_prefix(name));
         value.unwrap().trim().parse::<f64>().unwrap()

@@ -58,23 +58,23 @@ fn get(port: u16, path: &str) -> HttpResponse {
 fn start(count: usize, flags: &[&str]) -> (Vec<Node>, Vec<u16>, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes: Vec<Node> = (0..count).map(|index| Node::new(dir.path(), &index.to_string())).collect();
-    let (seeds, http) = (seeds(&nodes), (0..count).map(|_| ports::free()).collect::<Vec<u16>>());
-    for (node, port) in nodes.iter_mut().zip(&http) {
+    let (seeds, http_ports) = (seeds(&nodes), (0..count).map(|_| ports::free()).collect::<Vec<u16>>());
+    for (node, port) in nodes.iter_mut().zip(&http_ports) {
         node.start(&[flags, &["--seeds", &seeds, "--http-port", &port.to_string()]].concat());
     }
-    for &port in &http {
+    for &port in &http_ports {
         eventually("the node is healthy", || match TcpStream::connect(("127.0.0.1", port)) {
             Ok(_) if get(port, "/healthz").status == 200 => Ok(()),
             other => Err(other),
         });
     }
-    (nodes, http, dir)
+    (nodes, http_ports, dir)
 }
 
 #[test]
 fn any_node_serves_any_key() {
-    let (nodes, http, _dir) = start(3, &[]);
-    let (first, second) = (http[0], http[1]);
+    let (nodes, http_ports, _dir) = start(3, &[]);
+    let (first, second) = (http_ports[0], http_ports[1]);
     let value: Vec<u8> = (0..=255).cycle().take(300_000).collect();
     let written = send(first, "PUT", "/kv/a%2Fb%00%ff?consistency=all", &[], &value);
     assert_eq!(written.status, 204, "{written:?}");
@@ -92,8 +92,8 @@ fn any_node_serves_any_key() {
 
 #[test]
 fn conditional_writes_check_the_etag() {
-    let (_nodes, http, _dir) = start(1, &[]);
-    let port = http[0];
+    let (_nodes, http_ports, _dir) = start(1, &[]);
+    let port = http_ports[0];
     let put = |header: &str, value: &[u8]| send(port, "PUT", "/kv/k", &[header], value).status;
     assert_eq!(
         (put("If-Match: *", b"0"), put("If-None-Match: *", b"1"), put("If-None-Match: *", b"2")),
@@ -113,8 +113,8 @@ fn conditional_writes_check_the_etag() {
 
 #[test]
 fn concurrent_writes_are_returned_as_siblings() {
-    let (_nodes, http, _dir) = start(1, &[]);
-    let port = http[0];
+    let (_nodes, http_ports, _dir) = start(1, &[]);
+    let port = http_ports[0];
     for value in ["tea", "milk"] {
         assert_eq!(send(port, "PUT", "/kv/cart", &["Gyre-Context:"], value.as_bytes()).status, 204);
     }
@@ -128,8 +128,8 @@ fn concurrent_writes_are_returned_as_siblings() {
 
 #[test]
 fn a_response_does_not_wait_for_the_next_request() {
-    let (_nodes, http, _dir) = start(1, &[]);
-    let mut stream = TcpStream::connect(("127.0.0.1", http[0])).unwrap();
+    let (_nodes, http_ports, _dir) = start(1, &[]);
+    let mut stream = TcpStream::connect(("127.0.0.1", http_ports[0])).unwrap();
     // The body is followed by the extra CRLF that some clients send, and by the start of the next request.
     stream
         .write_all(b"PUT /kv/ HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nv\r\nGET /kv/ HT")
@@ -147,11 +147,11 @@ fn a_response_does_not_wait_for_the_next_request() {
 
 #[test]
 fn a_disconnected_client_does_not_delay_shutdown() {
-    let (mut nodes, http, _dir) = start(3, &["--request-timeout-ms", "5000"]);
+    let (mut nodes, http_ports, _dir) = start(3, &["--request-timeout-ms", "5000"]);
     nodes[1].freeze();
     nodes[2].freeze();
     for _ in 0..5 {
-        let mut stream = TcpStream::connect(("127.0.0.1", http[0])).unwrap();
+        let mut stream = TcpStream::connect(("127.0.0.1", http_ports[0])).unwrap();
         stream.write_all(b"PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nv").unwrap();
     }
     nodes[1].thaw();
@@ -162,16 +162,16 @@ fn a_disconnected_client_does_not_delay_shutdown() {
 
 #[test]
 fn cross_origin_browser_requests_are_rejected() {
-    let (_nodes, http, _dir) = start(1, &[]);
-    let status_with = |header| send(http[0], "GET", "/kv", &[header], b"").status;
+    let (_nodes, http_ports, _dir) = start(1, &[]);
+    let status_with = |header| send(http_ports[0], "GET", "/kv", &[header], b"").status;
     let sites = ["Sec-Fetch-Site: cross-site", "Sec-Fetch-Site: same-site", "Sec-Fetch-Site: none"];
     assert_eq!(sites.map(status_with), [403, 403, 200]);
 }
 
 #[test]
 fn pagination_returns_every_key_once() {
-    let (nodes, http, _dir) = start(1, &[]);
-    let (port, mut client) = (http[0], nodes[0].client());
+    let (nodes, http_ports, _dir) = start(1, &[]);
+    let (port, mut client) = (http_ports[0], nodes[0].client());
     for key in 0..500 {
         assert_eq!(client.run(&format!("SET {}:{key} v", ["a", "b"][key % 2])), Reply::ok());
     }
@@ -183,79 +183,82 @@ fn pagination_returns_every_key_once() {
         path = format!("/kv?prefix=a%3A&limit=40&cursor={cursor}");
     }
     keys.sort();
-    let all = keys.len();
+    let count_with_duplicates = keys.len();
     keys.dedup();
-    assert_eq!((keys.len(), all), (250, 250));
+    assert_eq!((keys.len(), count_with_duplicates), (250, 250));
     assert!(keys.iter().all(|key| key.starts_with("a%3A")));
 }
 
 #[test]
 fn keys_require_the_password_and_a_missing_quorum_returns_503() {
-    let (mut nodes, http, _dir) = start(3, &["--requirepass", "secret", "--stall-timeout-ms", "800"]);
-    let port = http[0];
+    let (mut nodes, http_ports, _dir) = start(3, &["--requirepass", "secret", "--stall-timeout-ms", "800"]);
+    let port = http_ports[0];
     assert_eq!((get(port, "/kv/k").status, get(port, "/healthz").status), (401, 200));
-    let token = "Authorization: Bearer secret";
-    assert_eq!(send(port, "PUT", "/kv/k", &[token], b"v").status, 204);
+    let authorization = "Authorization: Bearer secret";
+    assert_eq!(send(port, "PUT", "/kv/k", &[authorization], b"v").status, 204);
     nodes[1].kill();
     nodes[2].kill();
     let rejected = eventually("both peers are considered down", || {
-        match send(port, "GET", "/kv/k?mode=strict", &[token], b"") {
+        match send(port, "GET", "/kv/k?mode=strict", &[authorization], b"") {
             response if response.status == 503 => Ok(response),
             response => Err(response),
         }
     });
     assert!(rejected.text().contains("UNAVAILABLE needed 2 alive 1"), "{rejected:?}");
-    assert_eq!(send(port, "GET", "/kv/k?consistency=one", &[token], b"").text(), "v");
+    assert_eq!(send(port, "GET", "/kv/k?consistency=one", &[authorization], b"").text(), "v");
 }
 
 #[test]
 fn the_web_page_shows_the_cluster_only_to_authorized_users() {
-    let (nodes, http, _dir) = start(1, &["--requirepass", "secret"]);
-    let page = get(http[0], "/");
+    let (nodes, http_ports, _dir) = start(1, &["--requirepass", "secret"]);
+    let page = get(http_ports[0], "/");
     assert!(page.header("content-security-policy").unwrap().starts_with("default-src 'none'"));
     let mut admin = nodes[0].client();
     assert_eq!(admin.run("AUTH secret"), Reply::ok());
     assert_eq!(admin.run("ACL SETUSER a on >b ~* +@all -@admin"), Reply::ok());
-    let status = |headers: &[&str]| send(http[0], "GET", "/overview", headers, b"").status;
-    let user = "Authorization: Basic YTpi";
-    assert_eq!((status(&[]), status(&[user])), (401, 403));
+    let status = |headers: &[&str]| send(http_ports[0], "GET", "/overview", headers, b"").status;
+    let authorization = "Authorization: Basic YTpi";
+    assert_eq!((status(&[]), status(&[authorization])), (401, 403));
     assert_eq!(admin.run("ACL SETUSER a resetkeys -@all +gyre|overview"), Reply::ok());
-    assert_eq!((status(&[user]), status(&[user, "Sec-Fetch-Site: cross-site"])), (200, 403));
+    assert_eq!(
+        (status(&[authorization]), status(&[authorization, "Sec-Fetch-Site: cross-site"])),
+        (200, 403)
+    );
 }
 
 #[test]
 fn a_decommissioned_node_is_not_reported_as_a_down_peer() {
-    let (nodes, http, _dir) = start(2, &["--replication-factor", "1"]);
-    let is_peer = || get(http[0], "/metrics").text().contains("gyre_peer_up{");
-    assert!(is_peer());
+    let (nodes, http_ports, _dir) = start(2, &["--replication-factor", "1"]);
+    let has_peer_metric = || get(http_ports[0], "/metrics").text().contains("gyre_peer_up{");
+    assert!(has_peer_metric());
     assert_eq!(nodes[1].client().run("GYRE TOPOLOGY LEAVE"), Reply::ok());
-    eventually("the peer is removed from the metrics", || if is_peer() { Err(()) } else { Ok(()) });
+    eventually("the peer is removed from the metrics", || if has_peer_metric() { Err(()) } else { Ok(()) });
 }
 
 #[test]
 fn the_dashboard_and_alerts_use_only_exported_metrics() {
-    let (nodes, http, _dir) = start(2, &[]);
+    let (nodes, http_ports, _dir) = start(2, &[]);
     nodes[0].client().run("PING");
     let files = concat!(include_str!("../../contrib/grafana.json"), include_str!("../../contrib/alerts.yml"));
     let tokens = files.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    let named: Vec<_> =
+    let used_metrics: Vec<_> =
         tokens.filter(|token| token.starts_with("gyre_") || token.starts_with("process_")).collect();
-    assert!(named.len() > 20);
+    assert!(used_metrics.len() > 20);
     eventually("all metrics are exported", || {
-        let metrics = get(http[0], "/metrics");
+        let metrics = get(http_ports[0], "/metrics");
         let exported: Vec<_> =
             metrics.text().lines().filter_map(|line| line.split([' ', '{']).next()).collect();
-        named.iter().find(|name| !exported.contains(name)).map_or(Ok(()), Err)
+        used_metrics.iter().find(|name| !exported.contains(name)).map_or(Ok(()), Err)
     });
 }
 
 #[test]
 fn parameters_need_the_permissions_of_their_redis_commands() {
-    let (nodes, http, _dir) = start(1, &[]);
+    let (nodes, http_ports, _dir) = start(1, &[]);
     let mut admin = nodes[0].client();
     admin.run("ACL SETUSER a on >b ~k +get +set +del +scan +select|1");
-    let user = "Authorization: Basic YTpi";
-    let status = |method: &str, path: &str| send(http[0], method, path, &[user], b"").status;
+    let authorization = "Authorization: Basic YTpi";
+    let status = |method: &str, path: &str| send(http_ports[0], method, path, &[authorization], b"").status;
     for (method, path, allowed) in
         [("PUT", "/kv/k", 204), ("GET", "/kv/k", 200), ("GET", "/kv", 200), ("DELETE", "/kv/k", 204)]
     {
@@ -265,9 +268,9 @@ fn parameters_need_the_permissions_of_their_redis_commands() {
             assert_eq!(status(method, &format!("{path}{query}")), expected, "{method} {path}{query}");
         }
     }
-    let context = format!("Gyre-Context: {}", get(http[0], "/kv/k").header("gyre-context").unwrap());
+    let context = format!("Gyre-Context: {}", get(http_ports[0], "/kv/k").header("gyre-context").unwrap());
     assert_eq!(
-        send(http[0], "PUT", "/kv/k", &[user, &context], b"").status,
+        send(http_ports[0], "PUT", "/kv/k", &[authorization, &context], b"").status,
         403,
         "a PUT with a context needs the VC.SET permission"
     );
@@ -275,10 +278,10 @@ fn parameters_need_the_permissions_of_their_redis_commands() {
 
 #[test]
 fn an_upload_is_authorized_again_when_its_body_has_arrived() {
-    let (nodes, http, _dir) = start(1, &[]);
+    let (nodes, http_ports, _dir) = start(1, &[]);
     let mut admin = nodes[0].client();
     admin.run("ACL SETUSER a on >b ~* &* +@all");
-    let mut stream = TcpStream::connect(("127.0.0.1", http[0])).unwrap();
+    let mut stream = TcpStream::connect(("127.0.0.1", http_ports[0])).unwrap();
     let head = "PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic YTpi\r\nExpect: 100-continue";
     write!(stream, "{head}\r\nContent-Length: 1\r\nConnection: close\r\n\r\n").unwrap();
     // The server sends this once it has authorized the request and reads the body.
@@ -293,24 +296,24 @@ fn an_upload_is_authorized_again_when_its_body_has_arrived() {
 
 #[test]
 fn a_failed_login_is_in_the_acl_log_and_no_client_text_is_in_the_metrics() {
-    let (nodes, http, _dir) = start(1, &[]);
+    let (nodes, http_ports, _dir) = start(1, &[]);
     let mut admin = nodes[0].client();
-    assert_eq!(send(http[0], "GET", "/kv/k", &["Authorization: Basic YTpi"], b"").status, 401);
+    assert_eq!(send(http_ports[0], "GET", "/kv/k", &["Authorization: Basic YTpi"], b"").status, 401);
     let entry = admin.run("ACL LOG").array().remove(0);
     assert_eq!(
         (entry.field("reason"), entry.field("username")),
         (Some(&Reply::bulk("auth")), Some(&Reply::bulk("a")))
     );
     assert!(admin.call(&[b"EVAL", b"return {err = 'HUNTER2 leaked'}", b"0"]).error().starts_with("HUNTER2"));
-    let metrics = get(http[0], "/metrics");
+    let metrics = get(http_ports[0], "/metrics");
     assert!(!metrics.text().contains("HUNTER2") && metrics.text().contains("code=\"OTHER\"} 1"));
 }
 
 #[test]
 fn a_burst_of_connections_does_not_exceed_the_limit() {
-    let (nodes, ports, _dir) = start(1, &["--maxclients", "40"]);
+    let (nodes, http_ports, _dir) = start(1, &["--maxclients", "40"]);
     nodes[0].freeze_and_wait();
-    let connect = |_| TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
+    let connect = |_| TcpStream::connect(("127.0.0.1", http_ports[0])).unwrap();
     let streams: Vec<TcpStream> = (0..100).map(connect).collect();
     nodes[0].thaw();
     let is_served = |&(mut stream): &&TcpStream| {

@@ -14,20 +14,20 @@ use crate::support::{Client, Cluster, Reply, client::encode, eventually_equals, 
 
 /// A dump written by `redis-server`; see `rdb/testdata/make.py`.
 const DUMP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/rdb/testdata/redis-7.2.rdb");
-const KEYS: i64 = 20;
+const DUMP_KEYS: i64 = 20;
 
-fn succeeded(output: &Output) -> String {
+fn expect_success(output: &Output) -> String {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn failure(output: &Output) -> String {
+fn expect_failure(output: &Output) -> String {
     assert!(!output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 /// Checks a sample of the contents of [`DUMP`].
-fn check(client: &mut Client) {
+fn assert_dump_contents(client: &mut Client) {
     for (line, reply) in [
         ("LLEN list:long", Reply::Integer(2_001)),
         ("SCARD set:long", Reply::Integer(600)),
@@ -48,41 +48,41 @@ fn check(client: &mut Client) {
 fn keys_are_imported_from_and_exported_to_a_dump_file() {
     let cluster = Cluster::start(3);
     let (node, mut client) = (&cluster.nodes[0], cluster.client(1));
-    let text = succeeded(&node.run_cli(&["import", DUMP]));
-    assert!(text.starts_with(&format!("{} keys", KEYS + 1)), "{text}");
-    check(&mut client);
+    let text = expect_success(&node.run_cli(&["import", DUMP]));
+    assert!(text.starts_with(&format!("{} keys", DUMP_KEYS + 1)), "{text}");
+    assert_dump_contents(&mut client);
     assert_eq!(client.run("PEXPIRETIME expires"), Reply::Integer(4_102_444_800_000));
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("dump.rdb");
-    succeeded(&node.run_cli(&["export", file.to_str().unwrap()]));
+    expect_success(&node.run_cli(&["export", file.to_str().unwrap()]));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the export must leave no temporary file");
     assert_eq!(fs::metadata(&file).unwrap().mode() & 0o077, 0, "the file must be private to its owner");
     client.run("FLUSHALL");
     client.run("FUNCTION FLUSH");
-    succeeded(&node.run_cli(&["import", file.to_str().unwrap()]));
-    check(&mut client);
+    expect_success(&node.run_cli(&["import", file.to_str().unwrap()]));
+    assert_dump_contents(&mut client);
     // Existing keys are replaced, unless `--keep` is given.
     client.run("SET string mine");
     client.run("DEL empty");
-    let text = succeeded(&node.run_cli(&["import", DUMP, "--keep"]));
-    assert!(text.starts_with(&format!("1 keys; {KEYS} more already existed")), "{text}");
+    let text = expect_success(&node.run_cli(&["import", DUMP, "--keep"]));
+    assert!(text.starts_with(&format!("1 keys; {DUMP_KEYS} more already existed")), "{text}");
     assert_eq!(client.run("GET string"), Reply::bulk("mine"));
-    succeeded(&node.run_cli(&["import", DUMP]));
+    expect_success(&node.run_cli(&["import", DUMP]));
     assert_eq!(client.run("GET string"), Reply::bulk("text"));
     // Import from a running server, which may be Gyre itself.
     let other = Cluster::start(1);
     let url = format!("redis://{}", node.address());
-    succeeded(&other.nodes[0].run_cli(&["import", &url]));
-    check(&mut other.client(0));
+    expect_success(&other.nodes[0].run_cli(&["import", &url]));
+    assert_dump_contents(&mut other.client(0));
 }
 
-fn encoded(lines: &[impl AsRef<str>]) -> Vec<u8> {
+fn encode_commands(lines: &[impl AsRef<str>]) -> Vec<u8> {
     let command = |line: &str| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
     lines.iter().flat_map(|line| command(line.as_ref())).collect()
 }
 
-fn append_only(file: &Path, lines: &[&str]) {
-    fs::write(file, encoded(lines)).unwrap();
+fn write_aof(file: &Path, lines: &[&str]) {
+    fs::write(file, encode_commands(lines)).unwrap();
 }
 
 /// Imports a file with this `content` into the first node.
@@ -100,7 +100,7 @@ fn a_log_with_whole_batches_of_expired_keys_preserves_other_expiry_times() {
     lines.extend((0..3_000).flat_map(|key| [format!("SET short{key} v PXAT 5"), format!("DEL short{key}")]));
     // Pad the log, so that the importer's last batch of commands is exactly full.
     lines.resize(7_000, "DEL short0".into());
-    succeeded(&import_content(&cluster, &encoded(&lines), &[]));
+    expect_success(&import_content(&cluster, &encode_commands(&lines), &[]));
     assert_eq!(cluster.client(0).run("PEXPIRETIME token"), Reply::Integer(4_102_444_800_000));
     assert_eq!(cluster.client(0).run("KEYS *").array().len(), 1);
 }
@@ -112,8 +112,9 @@ fn keys_of_a_snapshot_do_not_expire_before_the_log_has_changed_them() {
     for key in ["counted", "persisted"] {
         snapshot.entry(0, key.as_bytes(), Some(5), &dump(&Value::String(b"1".to_vec()))).unwrap();
     }
-    let content = [snapshot.finish().unwrap(), encoded(&["INCR counted", "PERSIST persisted"])].concat();
-    succeeded(&import_content(&cluster, &content, &[]));
+    let content =
+        [snapshot.finish().unwrap(), encode_commands(&["INCR counted", "PERSIST persisted"])].concat();
+    expect_success(&import_content(&cluster, &content, &[]));
     assert_eq!(cluster.client(0).run("MGET counted persisted").array(), [Reply::Null, Reply::bulk("1")]);
 }
 
@@ -122,14 +123,14 @@ fn importing_a_log_again_gives_the_same_values_and_leaves_other_keys_alone() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     client.run("SET other mine");
-    let log = encoded(&["FLUSHALL", "INCR count", "RPUSH list a"]);
+    let log = encode_commands(&["FLUSHALL", "INCR count", "RPUSH list a"]);
     for _ in 0..2 {
-        succeeded(&import_content(&cluster, &log, &[]));
+        expect_success(&import_content(&cluster, &log, &[]));
         assert_eq!(client.run("MGET count other").array(), [Reply::bulk("1"), Reply::bulk("mine")]);
         assert_eq!(client.run("LLEN list"), Reply::Integer(1));
     }
     client.run("SET count 7");
-    succeeded(&import_content(&cluster, &log, &["--keep"]));
+    expect_success(&import_content(&cluster, &log, &["--keep"]));
     assert_eq!(client.run("GET count"), Reply::bulk("7"));
 }
 
@@ -137,7 +138,7 @@ fn importing_a_log_again_gives_the_same_values_and_leaves_other_keys_alone() {
 fn a_key_is_reported_and_skipped_if_one_of_its_commands_cannot_be_replayed() {
     let cluster = Cluster::start(1);
     let lines = ["HSET h f v", "NO.SUCH h f", "MULTI", "SET s v", "SET t 1", "SET t v NOSUCH", "EXEC"];
-    let text = failure(&import_content(&cluster, &encoded(&lines), &[]));
+    let text = expect_failure(&import_content(&cluster, &encode_commands(&lines), &[]));
     assert!(text.contains("2 could not") && text.contains("NO.SUCH h: unknown command"), "{text}");
     assert!(text.contains("SET t: syntax error; this key of database 0 is skipped"), "{text}");
     assert_eq!(cluster.client(0).run("KEYS *").array(), [Reply::bulk("s")]);
@@ -156,7 +157,7 @@ fn keys_derived_from_a_skipped_key_are_skipped_too() {
         "SET last v",
         "DEL bad last",
     ];
-    let text = failure(&import_content(&cluster, &encoded(&lines), &[]));
+    let text = expect_failure(&import_content(&cluster, &encode_commands(&lines), &[]));
     assert!(text.contains("key copy of database 1") && text.contains("key renamed of database 0"), "{text}");
     let mut client = cluster.client(0);
     assert_eq!(client.run("KEYS *").array(), [Reply::bulk("good")]);
@@ -167,7 +168,7 @@ fn keys_derived_from_a_skipped_key_are_skipped_too() {
 #[test]
 fn an_interrupted_import_is_reported_and_leaves_no_partially_replayed_log() {
     let cluster = Cluster::start(1);
-    let (node, temporary) = (&cluster.nodes[0], tempfile::tempdir().unwrap());
+    let (node, temp_dir) = (&cluster.nodes[0], tempfile::tempdir().unwrap());
     // This exceeds the buffers of the pipe and the importer, so some batches have been replayed when the
     // write returns.
     let mut lines = vec!["SET token v PXAT 4102444800000".to_string()];
@@ -176,18 +177,18 @@ fn an_interrupted_import_is_reported_and_leaves_no_partially_replayed_log() {
         let mut command = gyre();
         command
             .args(["import", "/dev/stdin", "--port", &node.port.to_string()])
-            .env("TMPDIR", temporary.path());
+            .env("TMPDIR", temp_dir.path());
         let mut import =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut input = import.stdin.take().unwrap();
-        input.write_all(&encoded(&lines)).unwrap();
+        input.write_all(&encode_commands(&lines)).unwrap();
         kill_process(Pid::from_child(&import), signal).unwrap();
-        let text = failure(&import.wait_with_output().unwrap());
+        let text = expect_failure(&import.wait_with_output().unwrap());
         assert!(text.contains("If no summary follows, keys are missing"), "{text}");
         assert_eq!(text.contains("The import is unfinished"), signal != Signal::KILL, "{text}");
         assert_eq!(cluster.client(0).run("KEYS *").array(), []);
         eventually_equals("the importer's temporary files are removed", &0, || {
-            fs::read_dir(temporary.path()).unwrap().count()
+            fs::read_dir(temp_dir.path()).unwrap().count()
         });
     }
 }
@@ -202,7 +203,7 @@ fn a_corrupted_dump_from_a_pipe_writes_no_key() {
     let mut import =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     import.stdin.take().unwrap().write_all(&corrupted).unwrap();
-    assert!(failure(&import.wait_with_output().unwrap()).contains("the checksum does not match"));
+    assert!(expect_failure(&import.wait_with_output().unwrap()).contains("the checksum does not match"));
     assert_eq!(cluster.client(0).run("KEYS *").array(), []);
 }
 
@@ -217,7 +218,7 @@ fn missing_permissions_on_the_source_server_are_reported() {
     let mut import_as = |user: &str, rules: &str| {
         assert_eq!(client.run(&format!("ACL SETUSER {user} on >secret ~* +@all {rules}")), Reply::ok());
         let url = format!("redis://{user}:secret@{}", source.nodes[0].address());
-        failure(&cluster.nodes[0].run_cli(&["import", &url]))
+        expect_failure(&cluster.nodes[0].run_cli(&["import", &url]))
     };
     let text = import_as("one-database", "-select +select|0");
     assert!(text.contains("permissions") && text.contains("The import is unfinished"), "{text}");
@@ -231,23 +232,26 @@ fn the_commands_of_an_append_only_file_are_run_in_order() {
     let cluster = Cluster::start(1);
     let (node, mut client) = (&cluster.nodes[0], cluster.client(0));
     let dir = tempfile::tempdir().unwrap();
-    let at = |name: &str| dir.path().join(name);
-    fs::copy(DUMP, at("a.1.base.rdb")).unwrap();
-    append_only(
-        &at("a.1.incr.aof"),
+    let path_of = |name: &str| dir.path().join(name);
+    fs::copy(DUMP, path_of("a.1.base.rdb")).unwrap();
+    write_aof(
+        &path_of("a.1.incr.aof"),
         &["SELECT 0", "RPUSH list:short more", "SET short 1 PXAT 5", "INCR short"],
     );
-    let late = "SET late 1 PXAT 4102444800000";
-    append_only(&at("a.2.incr.aof"), &["SELECT 3", late, "INCR late", "RENAME late later", "INCR elsewhere"]);
+    let set_late = "SET late 1 PXAT 4102444800000";
+    write_aof(
+        &path_of("a.2.incr.aof"),
+        &["SELECT 3", set_late, "INCR late", "RENAME late later", "INCR elsewhere"],
+    );
     let manifest =
         "file a.1.base.rdb seq 1 type b\nfile a.1.incr.aof seq 1 type i\nfile a.2.incr.aof seq 2 type i\n";
-    fs::write(at("a.manifest"), manifest).unwrap();
-    let text = failure(&node.run_cli(&["import", dir.path().to_str().unwrap()]));
+    fs::write(path_of("a.manifest"), manifest).unwrap();
+    let text = expect_failure(&node.run_cli(&["import", dir.path().to_str().unwrap()]));
     assert!(
         text.contains("1 could not") && text.contains("INCR elsewhere: value is not an integer"),
         "{text}"
     );
-    check(&mut client);
+    assert_dump_contents(&mut client);
     assert_eq!(client.run("LINDEX list:short -1"), Reply::bulk("more"));
     assert_eq!(client.run("EXISTS short"), Reply::Integer(0), "the key expired long ago");
     client.run("SELECT 3");
@@ -260,27 +264,27 @@ fn only_the_last_file_may_be_truncated_and_an_invalid_file_writes_no_key() {
     let cluster = Cluster::start(1);
     let (node, mut client) = (&cluster.nodes[0], cluster.client(0));
     let dir = tempfile::tempdir().unwrap();
-    let at = |name: &str| dir.path().join(name);
-    let import = |name: &str| node.run_cli(&["import", at(name).to_str().unwrap()]);
-    append_only(&at("cut"), &["SET k 1 PXAT 4102444800000", "MULTI", "DEL k", "EXEC"]);
-    let complete = fs::read(at("cut")).unwrap();
-    fs::write(at("cut"), &complete[..complete.len() - 3]).unwrap();
-    append_only(&at("swaps"), &["SET k 1", "SWAPDB 0 1"]);
-    append_only(&at("next"), &["SET next 1"]);
-    fs::write(at("a.manifest"), "file cut seq 1 type i\nfile next seq 2 type i\n").unwrap();
-    assert!(failure(&import("")).contains("cut: the data is truncated"));
-    assert!(failure(&import("swaps")).contains("BGREWRITEAOF"));
+    let path_of = |name: &str| dir.path().join(name);
+    let import = |name: &str| node.run_cli(&["import", path_of(name).to_str().unwrap()]);
+    write_aof(&path_of("cut"), &["SET k 1 PXAT 4102444800000", "MULTI", "DEL k", "EXEC"]);
+    let complete = fs::read(path_of("cut")).unwrap();
+    fs::write(path_of("cut"), &complete[..complete.len() - 3]).unwrap();
+    write_aof(&path_of("swaps"), &["SET k 1", "SWAPDB 0 1"]);
+    write_aof(&path_of("next"), &["SET next 1"]);
+    fs::write(path_of("a.manifest"), "file cut seq 1 type i\nfile next seq 2 type i\n").unwrap();
+    assert!(expect_failure(&import("")).contains("cut: the data is truncated"));
+    assert!(expect_failure(&import("swaps")).contains("BGREWRITEAOF"));
     assert_eq!(client.run("DBSIZE"), Reply::Integer(0));
-    let cut = import("cut");
-    succeeded(&cut);
-    let warnings = String::from_utf8_lossy(&cut.stderr);
+    let truncated_import = import("cut");
+    expect_success(&truncated_import);
+    let warnings = String::from_utf8_lossy(&truncated_import.stderr);
     assert!(warnings.contains("is truncated") && warnings.contains("has no EXEC"), "{warnings}");
     assert_eq!(client.run("PEXPIRETIME k"), Reply::Integer(4_102_444_800_000));
     // A database index that the cluster lacks does not affect keys in other databases.
     let mut lines = vec!["SET other 1 PXAT 4102444800000"; 1_000];
     lines.extend(["SELECT 99", "SET beyond 1"]);
-    append_only(&at("stops"), &lines);
-    assert!(failure(&import("stops")).contains("database 99"));
+    write_aof(&path_of("stops"), &lines);
+    assert!(expect_failure(&import("stops")).contains("database 99"));
     assert_eq!(client.run("PEXPIRETIME other"), Reply::Integer(4_102_444_800_000));
 }
 
@@ -291,37 +295,37 @@ fn import_errors_state_their_cause() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     let path = file.to_str().unwrap();
-    assert!(failure(&node.run_cli(&["import", path])).contains("No such file"));
+    assert!(expect_failure(&node.run_cli(&["import", path])).contains("No such file"));
     fs::write(&file, "SQLite format 3").unwrap();
-    assert!(failure(&node.run_cli(&["import", path])).contains("expected a RESP command"));
+    assert!(expect_failure(&node.run_cli(&["import", path])).contains("expected a RESP command"));
     let mut corrupted = fs::read(DUMP).unwrap();
     let end = corrupted.len() - 1;
     corrupted[end] ^= 1;
     fs::write(&file, corrupted).unwrap();
-    assert!(failure(&node.run_cli(&["import", path])).contains("the checksum does not match"));
+    assert!(expect_failure(&node.run_cli(&["import", path])).contains("the checksum does not match"));
     assert_eq!(
         cluster.client(0).run("DBSIZE"),
         Reply::Integer(0),
         "no key may be imported, because any value may be the corrupted one"
     );
-    assert!(failure(&node.run_cli(&["import", "127.0.0.1:1"])).contains("redis://HOST:PORT"));
+    assert!(expect_failure(&node.run_cli(&["import", "127.0.0.1:1"])).contains("redis://HOST:PORT"));
     let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://{}", unresponsive.local_addr().unwrap());
-    assert!(failure(&node.run_cli(&["import", &url])).contains("the server timed out"));
-    let databases = ["import", DUMP];
-    let mut small = Cluster::start_with(1, &["--databases", "2"]);
-    small.wait_until_ready();
+    assert!(expect_failure(&node.run_cli(&["import", &url])).contains("the server timed out"));
+    let import_args = ["import", DUMP];
+    let mut two_databases = Cluster::start_with(1, &["--databases", "2"]);
+    two_databases.wait_until_ready();
     assert!(
-        failure(&small.nodes[0].run_cli(&databases))
+        expect_failure(&two_databases.nodes[0].run_cli(&import_args))
             .contains("elsewhere: database 3: DB index is out of range")
     );
-    assert!(failure(&node.run_cli(&["import", "redis://127.0.0.1:1"])).contains("127.0.0.1:1: "));
-    assert!(failure(&node.run_cli(&["import", dir.path().to_str().unwrap()])).contains(".manifest"));
+    assert!(expect_failure(&node.run_cli(&["import", "redis://127.0.0.1:1"])).contains("127.0.0.1:1: "));
+    assert!(expect_failure(&node.run_cli(&["import", dir.path().to_str().unwrap()])).contains(".manifest"));
 }
 
 #[test]
 fn keys_of_a_nonexistent_database_are_not_imported_into_another() {
     let cluster = Cluster::start_with(1, &["--databases", "2"]);
-    failure(&cluster.nodes[0].run_cli(&["import", DUMP]));
+    expect_failure(&cluster.nodes[0].run_cli(&["import", DUMP]));
     assert_eq!(cluster.client(0).run("EXISTS elsewhere string"), Reply::Integer(1));
 }

@@ -27,7 +27,7 @@ fn run_exclusively() -> MutexGuard<'static, ()> {
 }
 
 /// Incompressible, non-repeating bytes.
-fn noise(seed: u64, bytes: usize) -> Vec<u8> {
+fn random_bytes(seed: u64, bytes: usize) -> Vec<u8> {
     let mut state = seed | 1;
     let mut out = Vec::with_capacity(bytes + 8);
     while out.len() < bytes {
@@ -42,16 +42,16 @@ fn noise(seed: u64, bytes: usize) -> Vec<u8> {
 fn many_concurrent_megabyte_values_are_all_accepted() {
     let _guard = run_exclusively();
     let cluster = Cluster::start_with(3, FLAGS);
-    let value = noise(1, MEGABYTE);
+    let value = random_bytes(1, MEGABYTE);
     let mut client = cluster.client(0);
     let keys: Vec<String> = (0..70).map(|key| format!("m{key}")).collect();
     let pairs = keys.iter().flat_map(|key| [key.as_bytes(), &value]);
     assert_eq!(client.call(&[&b"MSET"[..]].into_iter().chain(pairs).collect::<Vec<_>>()), Reply::ok());
 
     let set = encode(&[b"SET", b"p", &value]);
-    let sending = cluster.client(1);
+    let connection = cluster.client(1);
     let replies = thread::scope(|scope| {
-        let (mut sender, mut reader) = sending.split();
+        let (mut sender, mut reader) = connection.split();
         scope.spawn(move || (0..100).for_each(|_| sender.send_raw(&set).unwrap()));
         (0..100).map(|_| reader.receive().unwrap()).collect::<Vec<_>>()
     });
@@ -75,7 +75,7 @@ fn a_value_of_hundreds_of_megabytes_is_stored_and_read_by_every_node_in_bounded_
     let _guard = run_exclusively();
     let cluster = Cluster::start_with(3, FLAGS);
     for megabytes in [200, 400] {
-        let value = noise(megabytes as u64, megabytes * MEGABYTE);
+        let value = random_bytes(megabytes as u64, megabytes * MEGABYTE);
         let key = format!("v{megabytes}");
         assert_eq!(cluster.client(0).call(&[b"SET", key.as_bytes(), &value]), Reply::ok());
         for (index, node) in cluster.nodes.iter().enumerate() {
@@ -97,7 +97,7 @@ fn a_value_of_hundreds_of_megabytes_is_stored_and_read_by_every_node_in_bounded_
 fn short_commands_are_not_blocked_by_a_large_value() {
     let _guard = run_exclusively();
     let cluster = Cluster::start_with(3, FLAGS);
-    let value = noise(1, 200 * MEGABYTE);
+    let value = random_bytes(1, 200 * MEGABYTE);
     let slowest = thread::scope(|scope| {
         let large = scope.spawn(|| cluster.client(0).call(&[b"SET", b"large", &value]));
         let mut slowest = Duration::ZERO;

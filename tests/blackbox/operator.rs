@@ -47,17 +47,19 @@ fn invalid_settings_are_rejected_with_their_name() {
 #[test]
 fn an_unusable_directory_is_named_in_the_error() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, taken) = (dir.path().join("file"), dir.path().join("taken"));
+    let (file, conflicting_dir) = (dir.path().join("file"), dir.path().join("taken"));
     fs::write(&file, "").unwrap();
-    fs::create_dir(&taken).unwrap();
-    fs::write(taken.join("store"), "").unwrap();
-    for (data, named) in [(file.join("data"), file.join("data")), (taken.clone(), taken.join("store"))] {
+    fs::create_dir(&conflicting_dir).unwrap();
+    fs::write(conflicting_dir.join("store"), "").unwrap();
+    for (data, expected_path) in
+        [(file.join("data"), file.join("data")), (conflicting_dir.clone(), conflicting_dir.join("store"))]
+    {
         let ports = [ports::free(), ports::free()].map(|port| port.to_string());
         let mut command = node::gyre();
         command.args(["server", "--port", &ports[0], "--peer-port", &ports[1], "--dir"]).arg(data);
         let output = command.output().unwrap();
         let text = String::from_utf8(output.stderr).unwrap();
-        assert!(!output.status.success() && text.contains(named.to_str().unwrap()), "{text}");
+        assert!(!output.status.success() && text.contains(expected_path.to_str().unwrap()), "{text}");
     }
 }
 
@@ -98,7 +100,7 @@ fn a_node_listens_on_every_address_it_is_given() {
 #[test]
 fn a_node_outlives_the_terminal_that_started_it() {
     let mut cluster = Cluster::start(1);
-    cluster.nodes[0].hang_up();
+    cluster.nodes[0].send_sighup();
     cluster.nodes[0].wait_for_log("SIGHUP");
     assert_eq!(cluster.client(0).run("PING"), Reply::Simple("PONG".into()));
     assert!(cluster.nodes[0].terminate().success());
@@ -122,7 +124,7 @@ fn an_idle_worker_sleeps() {
 fn clients_cannot_exhaust_the_file_descriptors_of_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
-    node.limit_files(128, 700);
+    node.limit_open_files(128, 700);
     node.start(&["--requirepass", "p"]);
     let mut client = node.client_when_ready();
     client.run("AUTH p");
@@ -136,8 +138,8 @@ fn clients_cannot_exhaust_the_file_descriptors_of_the_store() {
     assert!(rejected.error().ends_with("try with 141"), "{rejected:?}");
 
     let idle: Vec<Client> = (0..600).map(|_| node.client()).collect();
-    let full = node.client().rest().unwrap();
-    assert_eq!(full, b"-ERR max number of clients reached\r\n");
+    let rejection = node.client().read_until_close().unwrap();
+    assert_eq!(rejection, b"-ERR max number of clients reached\r\n");
     // Force the store to write SST files and open them for reading.
     for round in 0..20 {
         for key in 0..20 {
@@ -153,7 +155,7 @@ fn clients_cannot_exhaust_the_file_descriptors_of_the_store() {
 }
 
 /// Sends a GET request and returns the status line and body of the response.
-pub(crate) fn http(port: u16, path: &str) -> Result<(String, String), String> {
+pub(crate) fn http_get(port: u16, path: &str) -> Result<(String, String), String> {
     let request = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: gyre\r\nConnection: close\r\n\r\n")?;
@@ -172,43 +174,43 @@ fn a_client_in_wait_counts_as_blocked() {
     let (mut waiting, mut client) = (cluster.client(0), cluster.client(0));
     assert_eq!(waiting.run("SET k v"), Reply::ok());
     waiting.send_raw(b"WAIT 7 2000\r\n").unwrap();
-    let blocked = |client: &mut Client, count: u32| {
+    let wait_for_blocked_clients = |client: &mut Client, count: u32| {
         eventually("blocked_clients is updated", || {
             let info = client.run("INFO clients").text();
             if info.contains(&format!("blocked_clients:{count}\r\n")) { Ok(()) } else { Err(info) }
         });
     };
-    blocked(&mut client, 1);
+    wait_for_blocked_clients(&mut client, 1);
     assert_eq!(waiting.receive().unwrap(), Reply::Integer(1));
-    blocked(&mut client, 0);
+    wait_for_blocked_clients(&mut client, 0);
 }
 
 #[test]
 fn health_and_metrics_are_served_over_http() {
     let dir = tempfile::tempdir().unwrap();
     let http_port = ports::free();
-    let flag = http_port.to_string();
+    let http_port_text = http_port.to_string();
     let mut nodes = [Node::new(dir.path(), "early"), Node::new(dir.path(), "late")];
     let seeds = crate::support::cluster::seeds(&nodes);
-    nodes[0].start(&["--seeds", &seeds, "--http-port", &flag]);
-    let (status, body) = eventually("the node responds over HTTP", || http(http_port, "/healthz"));
+    nodes[0].start(&["--seeds", &seeds, "--http-port", &http_port_text]);
+    let (status, body) = eventually("the node responds over HTTP", || http_get(http_port, "/healthz"));
     assert!(
         status.contains(" 503 ") && body.starts_with("bootstrapping: the cluster has not formed yet"),
         "{status} {body}"
     );
     nodes[1].start(&["--seeds", &seeds]);
-    eventually("the node is healthy", || match http(http_port, "/healthz") {
+    eventually("the node is healthy", || match http_get(http_port, "/healthz") {
         Ok((status, _)) if status.contains(" 200 ") => Ok(()),
         other => Err(other),
     });
     let mut client = nodes[0].client();
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k v"));
     client.run("GET k");
-    let (status, body) = http(http_port, "/metrics").unwrap();
+    let (status, body) = http_get(http_port, "/metrics").unwrap();
     assert!(status.contains(" 200 "), "{status}");
     for line in ["gyre_ring_bootstrapped 1", "gyre_ring_members 2", "gyre_commands_total{command=\"get\"} 1"]
     {
-        assert!(body.lines().any(|present| present == line), "no {line} in\n{body}");
+        assert!(body.lines().any(|exported| exported == line), "no {line} in\n{body}");
     }
 }
 
@@ -239,22 +241,22 @@ fn status_and_ring_show_the_cluster() {
     assert!(nodes.iter().all(|node| node["up"] == true && node["state"] == "active"), "{status}");
 
     let ring = cluster.nodes[1].run_cli_json(&["ring"]);
-    let mut next = 0;
+    let mut next_slot = 0;
     for range in ring["ranges"].as_array().unwrap() {
-        assert_eq!(range["first-slot"], next);
+        assert_eq!(range["first-slot"], next_slot);
         assert_eq!(range["replicas"].as_array().unwrap().len(), 3);
-        next = range["last-slot"].as_i64().unwrap() + 1;
+        next_slot = range["last-slot"].as_i64().unwrap() + 1;
     }
-    assert_eq!(next, 16384);
+    assert_eq!(next_slot, 16384);
 
     cluster.nodes[2].kill();
     let down = format!("DN  127.0.0.1:{}", cluster.nodes[2].port);
-    let printed = |command| String::from_utf8(cluster.nodes[1].run_cli(&[command]).stdout).unwrap();
+    let output_of = |command| String::from_utf8(cluster.nodes[1].run_cli(&[command]).stdout).unwrap();
     eventually("the dead node is shown", || {
-        let text = printed("status");
+        let text = output_of("status");
         if text.lines().any(|line| line.starts_with(&down)) { Ok(()) } else { Err(text) }
     });
-    assert!(printed("ring").contains("PRIMARY"));
+    assert!(output_of("ring").contains("PRIMARY"));
 }
 
 #[test]
@@ -294,9 +296,9 @@ fn gyre_replicas_reports_the_state_of_each_replica() {
 }
 
 /// A `gyre dev` process. Dropping it shuts it down gracefully, so that its nodes stop too.
-struct Dev(Child);
+struct DevCluster(Child);
 
-impl Drop for Dev {
+impl Drop for DevCluster {
     fn drop(&mut self) {
         if self.0.try_wait().unwrap().is_none() {
             // On SIGTERM it stops its nodes. SIGKILL would orphan them.
@@ -306,19 +308,19 @@ impl Drop for Dev {
     }
 }
 
-impl Dev {
+impl DevCluster {
     /// Starts three nodes on ports from `first`, with `flags`. Also returns the printed connection
     /// instructions.
-    fn start(dir: &Path, first: u16, flags: &[&str]) -> (Dev, String) {
+    fn start(dir: &Path, first_port: u16, flags: &[&str]) -> (DevCluster, String) {
         let mut command = node::gyre();
-        command.args(["dev", "--nodes", "3", "--port", &first.to_string(), "--dir"]).arg(dir);
+        command.args(["dev", "--nodes", "3", "--port", &first_port.to_string(), "--dir"]).arg(dir);
         command.args(flags).args(["--", "--workers", "1"]);
-        let mut dev = Dev(command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap());
+        let mut dev = DevCluster(command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap());
         let lines = BufReader::new(dev.0.stdout.take().unwrap()).lines().map(Result::unwrap);
         let instructions =
             lines.skip_while(|line| !line.contains("redis-cli")).take(4).collect::<Vec<_>>().join("\n");
         assert!(
-            instructions.contains(&format!("-p {first}")),
+            instructions.contains(&format!("-p {first_port}")),
             "missing connection instructions: {instructions}"
         );
         (dev, instructions)
@@ -328,33 +330,33 @@ impl Dev {
 #[test]
 fn gyre_dev_runs_a_cluster_until_it_is_interrupted_and_keeps_its_data() {
     let dir = tempfile::tempdir().unwrap();
-    let first = ports::free_range(3);
-    let (mut dev, _) = Dev::start(dir.path(), first, &[]);
-    assert_eq!(Client::connect(first).run("SET k v"), Reply::ok());
-    assert_eq!(Client::connect(first + 2).run("GET k"), Reply::bulk("v"));
+    let first_port = ports::free_range(3);
+    let (mut dev, _) = DevCluster::start(dir.path(), first_port, &[]);
+    assert_eq!(Client::connect(first_port).run("SET k v"), Reply::ok());
+    assert_eq!(Client::connect(first_port + 2).run("GET k"), Reply::bulk("v"));
     kill_process(Pid::from_child(&dev.0), Signal::INT).unwrap();
     let status = eventually("gyre dev exits", || dev.0.try_wait().unwrap().ok_or("still running"));
     assert!(status.success(), "{status}");
-    assert!((first..first + 3).all(|port| Client::try_connect(("127.0.0.1", port)).is_err()));
+    assert!((first_port..first_port + 3).all(|port| Client::try_connect(("127.0.0.1", port)).is_err()));
 
-    let _dev = Dev::start(dir.path(), first, &[]);
-    assert_eq!(Client::connect(first + 1).run("GET k"), Reply::bulk("v"));
+    let _dev = DevCluster::start(dir.path(), first_port, &[]);
+    assert_eq!(Client::connect(first_port + 1).run("GET k"), Reply::bulk("v"));
 }
 
 #[test]
 fn gyre_dev_with_tls_prints_working_connection_flags() {
     let dir = tempfile::tempdir().unwrap();
-    let first = ports::free_range(3);
-    let (_dev, instructions) = Dev::start(dir.path(), first, &["--tls"]);
+    let first_port = ports::free_range(3);
+    let (_dev, instructions) = DevCluster::start(dir.path(), first_port, &["--tls"]);
     let line = instructions.lines().last().unwrap();
     let args = line.split("gyre status ").nth(1).unwrap().split("  ").next().unwrap();
-    let request = |command: &str| {
+    let run_subcommand = |command: &str| {
         let output = node::gyre().arg(command).args(args.split(' ')).output().unwrap();
         assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     };
-    assert_eq!(request("status").matches("UN ").count(), 3);
+    assert_eq!(run_subcommand("status").matches("UN ").count(), 3);
     // This command queries every node.
-    request("hot");
-    assert!(Client::connect(first).try_run("PING").is_err());
+    run_subcommand("hot");
+    assert!(Client::connect(first_port).try_run("PING").is_err());
 }

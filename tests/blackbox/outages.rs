@@ -4,7 +4,7 @@ use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
 const KEYS: usize = 60;
 
-fn write(client: &mut Client, value: &str) {
+fn write_keys(client: &mut Client, value: &str) {
     for key in 0..KEYS {
         assert_eq!(client.run(&format!("SET key:{key} {value}")), Reply::ok());
     }
@@ -37,12 +37,12 @@ fn a_key_written_through_one_node_can_be_read_modified_and_deleted_through_other
 fn level_quorum_tolerates_one_down_node_and_level_one_tolerates_two() {
     let mut cluster = Cluster::start(3);
     let mut clients = cluster.clients();
-    write(&mut clients[2], "first");
+    write_keys(&mut clients[2], "first");
 
     cluster.nodes[2].kill();
     // No command fails, not even the first one after the crash.
     assert_values(&mut clients[0], "first");
-    write(&mut clients[1], "second");
+    write_keys(&mut clients[1], "second");
     assert_values(&mut clients[0], "second");
     assert_eq!(clients[0].run("INCR counter"), Reply::Integer(1));
     assert_eq!(clients[1].run("SET lock me NX"), Reply::ok());
@@ -73,10 +73,10 @@ fn level_quorum_tolerates_one_down_node_and_level_one_tolerates_two() {
 #[test]
 fn quorum_reads_repair_a_node_that_was_down() {
     let mut cluster = Cluster::start(3);
-    write(&mut cluster.client(0), "old");
+    write_keys(&mut cluster.client(0), "old");
     cluster.client(0).run("SET deleted v");
     cluster.nodes[2].kill();
-    write(&mut cluster.client(0), "new");
+    write_keys(&mut cluster.client(0), "new");
     assert_eq!(cluster.client(1).run("DEL deleted"), Reply::Integer(1));
 
     cluster.nodes[2].restart();
@@ -96,7 +96,7 @@ fn quorum_reads_repair_a_node_that_was_down() {
 #[test]
 fn the_whole_cluster_keeps_its_data_when_all_nodes_restart() {
     let mut cluster = Cluster::start(3);
-    write(&mut cluster.client(0), "kept");
+    write_keys(&mut cluster.client(0), "kept");
     cluster.client(1).run("SET timed v EX 1000");
     assert_eq!(cluster.client(2).run("INCRBY counter 7"), Reply::Integer(7));
     let identity = cluster.client(0).run("CLUSTER MYID");
@@ -120,7 +120,7 @@ fn the_whole_cluster_keeps_its_data_when_all_nodes_restart() {
 #[test]
 fn a_flush_reaches_a_node_that_was_down() {
     let mut cluster = Cluster::start(3);
-    write(&mut cluster.client(0), "old");
+    write_keys(&mut cluster.client(0), "old");
     cluster.nodes[2].kill();
     assert_eq!(cluster.client(0).run("FLUSHALL"), Reply::ok());
     assert_eq!(cluster.client(1).run("DBSIZE"), Reply::Integer(0));

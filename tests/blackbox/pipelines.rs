@@ -7,7 +7,7 @@ use crate::support::client::encode;
 use crate::support::{Client, Cluster, Reply};
 
 /// A node's memory limit while it serves any pipeline: a fraction of the total size of the replies.
-const MEMORY_MAX: u64 = 600 << 20;
+const PEAK_BYTES_MAX: u64 = 600 << 20;
 
 fn command(line: &str) -> Vec<u8> {
     encode(&line.split_whitespace().map(str::as_bytes).collect::<Vec<_>>())
@@ -21,8 +21,8 @@ fn a_client_may_send_everything_before_it_reads() {
     client.call(&[b"SET", b"v", &[b'v'; 1_000]]);
     for (line, count, reply) in [("GET v", 150_000, value), ("SET other x", 1_100_000, Reply::ok())] {
         client.send_raw(&command(line).repeat(count)).unwrap();
-        for at in 0..count {
-            assert!(client.receive().unwrap() == reply, "reply {at} to {line}");
+        for index in 0..count {
+            assert!(client.receive().unwrap() == reply, "reply {index} to {line}");
         }
     }
 }
@@ -41,11 +41,11 @@ fn replies_larger_than_the_memory_are_sent_as_the_client_reads() {
         assert_eq!(client.receive().unwrap(), Reply::Null);
     }
     let value = Reply::Bulk(value);
-    for at in 0..250 {
-        assert!(client.receive().unwrap() == value, "reply {at}");
+    for index in 0..250 {
+        assert!(client.receive().unwrap() == value, "reply {index}");
     }
     let peak = cluster.nodes[0].memory_peak();
-    assert!(peak < MEMORY_MAX, "{peak} bytes for replies of 2.5 GB");
+    assert!(peak < PEAK_BYTES_MAX, "{peak} bytes for replies of 2.5 GB");
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn replies_that_wait_for_an_earlier_one_take_bounded_memory() {
         assert!(client.receive().unwrap() == first);
     }
     let peak = cluster.nodes[0].memory_peak();
-    assert!(peak < MEMORY_MAX, "{peak} bytes");
+    assert!(peak < PEAK_BYTES_MAX, "{peak} bytes");
 }
 
 #[test]
@@ -71,12 +71,12 @@ fn input_from_a_client_that_reads_no_replies_is_limited() {
     let cluster = Cluster::start_with(1, &["--client-query-buffer-limit", "1mb"]);
     let mut other = cluster.client(0);
     assert_eq!(other.call(&[b"SET", b"m", &vec![b'v'; 10 * MIB]]), Reply::ok());
-    let read = |client: &mut Client| {
+    let input_bytes = |client: &mut Client| {
         let stats = client.run("INFO stats").text();
         let bytes = stats.lines().find_map(|line| line.strip_prefix("total_net_input_bytes:"));
         bytes.unwrap().parse::<usize>().unwrap()
     };
-    let before = read(&mut other);
+    let before = input_bytes(&mut other);
     let mut client =
         Client::connect_with_timeout(cluster.nodes[0].address(), Duration::from_secs(2)).unwrap();
     // Both the requests and the replies exceed the kernel's socket buffers.
@@ -84,7 +84,7 @@ fn input_from_a_client_that_reads_no_replies_is_limited() {
     let set = encode(&[b"SET", b"k", &vec![b'v'; 100_000]]);
     let error = client.send_raw(&set.repeat(1_000)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::WouldBlock);
-    let bytes = read(&mut other) - before;
+    let bytes = input_bytes(&mut other) - before;
     assert!((MIB..4 * MIB).contains(&bytes), "{bytes}");
 }
 
@@ -99,13 +99,13 @@ fn a_half_closed_connection_receives_all_replies_before_eof() {
         let mut client = cluster.client(0);
         client.send_raw(lines.repeat(count).as_bytes()).unwrap();
         client.finish_sending();
-        assert_eq!(client.rest().unwrap().len(), count * reply_bytes, "{count} × {lines}");
+        assert_eq!(client.read_until_close().unwrap().len(), count * reply_bytes, "{count} × {lines}");
     }
     // An incomplete request gets no reply.
     let mut client = cluster.client(0);
     client.send_raw(b"PING\r\nPI").unwrap();
     client.finish_sending();
-    assert_eq!(client.rest().unwrap(), b"+PONG\r\n");
+    assert_eq!(client.read_until_close().unwrap(), b"+PONG\r\n");
 }
 
 #[test]
@@ -145,6 +145,6 @@ fn client_reply_suppresses_replies() {
         let mut client = cluster.client(0);
         client.send_raw(format!("{}\r\n", lines.replace('|', "\r\n")).as_bytes()).unwrap();
         client.finish_sending();
-        assert_eq!(String::from_utf8(client.rest().unwrap()).unwrap(), expected, "{lines}");
+        assert_eq!(String::from_utf8(client.read_until_close().unwrap()).unwrap(), expected, "{lines}");
     }
 }

@@ -13,15 +13,15 @@ fn bulks(parts: &[&str]) -> Vec<Reply> {
 
 /// Sends the (un)subscribe command `line` and reads `names` confirmations. Returns the last subscription
 /// count.
-fn update_subscriptions(client: &mut Client, line: &str, names: usize) -> i64 {
+fn update_subscriptions(client: &mut Client, line: &str, name_count: usize) -> i64 {
     client.send_raw(format!("{line}\r\n").as_bytes()).unwrap();
     let command = line.split(' ').next().unwrap().to_lowercase();
-    let last = (0..names).map(|_| {
+    let counts = (0..name_count).map(|_| {
         let (Reply::Array(items) | Reply::Push(items)) = client.receive().unwrap() else { panic!("{line}") };
         assert_eq!(items[0], Reply::bulk(&command));
         items[2].clone().integer()
     });
-    last.last().unwrap()
+    counts.last().unwrap()
 }
 
 fn next_message(client: &mut Client) -> Vec<Reply> {
@@ -36,7 +36,7 @@ fn a_message_reaches_subscribers_at_every_node() {
     let cluster = Cluster::start(3);
     let (mut subscribers, mut publishers) = (cluster.clients(), cluster.clients());
     // One subscriber uses RESP2.
-    subscribers[1..].iter_mut().for_each(|one| drop(one.run("HELLO 3")));
+    subscribers[1..].iter_mut().for_each(|client| drop(client.run("HELLO 3")));
     for subscriber in &mut subscribers {
         assert_eq!(update_subscriptions(subscriber, "SUBSCRIBE news other", 2), 2);
         assert_eq!(update_subscriptions(subscriber, "PSUBSCRIBE n?ws", 1), 3);
@@ -46,8 +46,8 @@ fn a_message_reaches_subscribers_at_every_node() {
             "shard channels are counted separately"
         );
     }
-    for (at, publisher) in publishers.iter_mut().enumerate() {
-        let text = format!("from-{at}");
+    for (index, publisher) in publishers.iter_mut().enumerate() {
+        let text = format!("from-{index}");
         assert_eq!(publisher.run(&format!("PUBLISH news {text}")), Reply::Integer(6));
         assert_eq!(publisher.run(&format!("SPUBLISH news {text}")), Reply::Integer(3));
         for subscriber in &mut subscribers {
@@ -56,8 +56,8 @@ fn a_message_reaches_subscribers_at_every_node() {
             assert_eq!(next_message(subscriber), bulks(&["smessage", "news", &text]));
         }
         assert_eq!(publisher.run("PUBLISH empty x"), Reply::Integer(0));
-        let numbers = [Reply::bulk("news"), Reply::Integer(3), Reply::bulk("empty"), Reply::Integer(0)];
-        assert_eq!(publisher.run("PUBSUB NUMSUB news empty"), Reply::Array(numbers.to_vec()));
+        let counts = [Reply::bulk("news"), Reply::Integer(3), Reply::bulk("empty"), Reply::Integer(0)];
+        assert_eq!(publisher.run("PUBSUB NUMSUB news empty"), Reply::Array(counts.to_vec()));
         assert_eq!(publisher.run("PUBSUB CHANNELS"), Reply::Array(bulks(&["news", "other"])));
         assert_eq!(publisher.run("PUBSUB CHANNELS o*"), Reply::Array(bulks(&["other"])));
         assert_eq!(publisher.run("PUBSUB SHARDCHANNELS"), Reply::Array(bulks(&["news"])));
@@ -105,7 +105,7 @@ fn publish_in_order(replication_factor: &str, mut on_message: impl FnMut(&str, i
     update_subscriptions(&mut subscriber, &format!("SUBSCRIBE {}", channels.join(" ")), channels.len());
     let (mut sender, mut replies) = publisher.split();
     let long = "x".repeat(1 << 20);
-    let sending = std::thread::spawn({
+    let sender_thread = std::thread::spawn({
         let channels = channels.clone();
         move || {
             for (round, channel) in
@@ -124,7 +124,7 @@ fn publish_in_order(replication_factor: &str, mut on_message: impl FnMut(&str, i
         on_message(&channel, round);
         assert_eq!(replies.receive().unwrap(), Reply::Integer(1));
     }
-    sending.join().unwrap();
+    sender_thread.join().unwrap();
     for mut client in cluster.clients() {
         let counts = client.run(&format!("PUBSUB NUMSUB {}", channels.join(" "))).array();
         assert!(counts.iter().skip(1).step_by(2).all(|count| *count == Reply::Integer(1)), "{counts:?}");
@@ -137,8 +137,8 @@ fn messages_are_delivered_while_a_node_is_down_and_after_it_restarts() {
     let mut subscriber = cluster.client(0);
     update_subscriptions(&mut subscriber, "SUBSCRIBE news", 1);
     update_subscriptions(&mut subscriber, "PSUBSCRIBE other*", 1);
-    let mut lost = cluster.client(1);
-    update_subscriptions(&mut lost, "SUBSCRIBE news", 1);
+    let mut crashed_subscriber = cluster.client(1);
+    update_subscriptions(&mut crashed_subscriber, "SUBSCRIBE news", 1);
     cluster.nodes[1].kill();
     let mut publisher = cluster.client(2);
     publisher.run("PUBLISH news alive");
@@ -170,15 +170,15 @@ fn no_message_is_missed_while_a_node_joins() {
     let channels: Vec<String> = (0..20).map(|number| format!("channel-{number}")).collect();
     update_subscriptions(&mut subscriber, &format!("SUBSCRIBE {}", channels.join(" ")), channels.len());
     cluster.add(&["--replication-factor", "1"]);
-    let (mut round, mut rounds_after) = (0, 0);
-    while rounds_after < 50 {
+    let (mut round, mut rounds_after_join) = (0, 0);
+    while rounds_after_join < 50 {
         for channel in &channels {
             publisher.run(&format!("PUBLISH {channel} {round}"));
             assert_eq!(next_message(&mut subscriber), bulks(&["message", channel, &round.to_string()]));
         }
         round += 1;
         let has_joined = cluster.nodes.iter().all(|node| node.cluster_info() == Ok(("ok".into(), 3)));
-        rounds_after += i32::from(has_joined);
+        rounds_after_join += i32::from(has_joined);
         assert!(round < 100_000, "the node never joined");
     }
     let mut joined = cluster.client(2);
@@ -239,9 +239,12 @@ fn a_resp2_subscriber_may_only_change_its_subscriptions() {
     client.send_raw(b"PING\r\nSUBSCRIBE a b\r\nPING\r\nPING x\r\nGET k\r\nCLIENT ID\r\nUNSUBSCRIBE\r\nPING\r\nGET k\r\n").unwrap();
     let mut receive = || client.receive().unwrap();
     assert_eq!(receive(), Reply::Simple("PONG".into()));
-    let confirmed =
+    let confirmation =
         |kind, name, count| Reply::Array(vec![Reply::bulk(kind), Reply::bulk(name), Reply::Integer(count)]);
-    assert_eq!([receive(), receive()], [confirmed("subscribe", "a", 1), confirmed("subscribe", "b", 2)]);
+    assert_eq!(
+        [receive(), receive()],
+        [confirmation("subscribe", "a", 1), confirmation("subscribe", "b", 2)]
+    );
     assert_eq!([receive(), receive()], [bulks(&["pong", ""]), bulks(&["pong", "x"])].map(Reply::Array));
     for name in ["get", "client|id"] {
         let expected = format!(
@@ -249,7 +252,10 @@ fn a_resp2_subscriber_may_only_change_its_subscriptions() {
         );
         assert_eq!(receive().error(), expected);
     }
-    assert_eq!([receive(), receive()], [confirmed("unsubscribe", "a", 1), confirmed("unsubscribe", "b", 0)]);
+    assert_eq!(
+        [receive(), receive()],
+        [confirmation("unsubscribe", "a", 1), confirmation("unsubscribe", "b", 0)]
+    );
     assert_eq!([receive(), receive()], [Reply::Simple("PONG".into()), Reply::Null]);
 
     update_subscriptions(&mut client, "SUBSCRIBE a", 1);
@@ -288,7 +294,7 @@ fn a_slow_subscriber_is_disconnected_and_others_miss_no_message() {
         count
     });
     cluster.nodes[0].wait_for_log("client-output-buffer-limit");
-    let remaining = slow.rest().unwrap_or_default();
+    let remaining = slow.read_until_close().unwrap_or_default();
     assert!(remaining.len() < 600 * text.len(), "the slow subscriber must not receive every message");
 }
 
@@ -304,11 +310,11 @@ fn channel_names_and_messages_are_binary_safe() {
             .for_each(|name| assert_eq!(next_message(&mut subscriber)[1], Reply::Bulk(name.to_vec())));
     }
     for name in names {
-        let Reply::Integer(clients) = publisher.call(&[b"PUBLISH", name, name]) else { panic!() };
-        for _ in 0..clients {
+        let Reply::Integer(receivers) = publisher.call(&[b"PUBLISH", name, name]) else { panic!() };
+        for _ in 0..receivers {
             assert_eq!(next_message(&mut subscriber).last(), Some(&Reply::Bulk(name.to_vec())));
         }
-        assert!(clients >= 2, "{name:?}: the channel and the pattern * must both match");
+        assert!(receivers >= 2, "{name:?}: the channel and the pattern * must both match");
         assert_eq!(publisher.call(&[b"SPUBLISH", name, b""]), Reply::Integer(1));
         assert_eq!(
             next_message(&mut subscriber),

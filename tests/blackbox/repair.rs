@@ -32,14 +32,14 @@ fn a_manual_repair_runs_anti_entropy_and_reports_its_completion() {
     let peers = after["peers"].as_array().unwrap();
     assert!(peers.iter().all(|peer| peer["oldest-unverified-seconds"].as_u64() < Some(60)), "{after:#}");
     let completed = |status: &Value| status["completed"].as_u64().unwrap();
-    let all: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
-    assert!(all >= 3, "each of the three pairs must complete a session: {all}");
+    let sessions: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
+    assert!(sessions >= 3, "each of the three pairs must complete a session: {sessions}");
 
     // Repair one slot across its replicas, then all the ranges of one node.
     repair(&cluster, 0, &["--slot", "77"]);
     repair(&cluster, 0, &[]);
-    let more: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
-    assert!(more >= all + 3 + 2, "{more} after {all}");
+    let sessions_afterward: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
+    assert!(sessions_afterward >= sessions + 3 + 2, "{sessions_afterward} after {sessions}");
     let text = String::from_utf8(cluster.nodes[0].run_cli(&["repair", "status"]).stdout).unwrap();
     assert!(text.contains("on request only") && text.contains("16384"), "{text}");
 }

@@ -5,7 +5,7 @@ use gyre_scripting::sha1hex;
 use crate::support::client::encode;
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
-const ENDLESS: &str = "redis.call('SET', KEYS[1], 'partial') while true do end";
+const ENDLESS_SCRIPT: &str = "redis.call('SET', KEYS[1], 'partial') while true do end";
 
 fn eval(client: &mut Client, script: &str, key: &str) -> Reply {
     client.call(&[b"EVAL", script.as_bytes(), b"1", key.as_bytes()])
@@ -16,7 +16,7 @@ fn exists(client: &mut Client, script: &str) -> bool {
 }
 
 /// The name of the script that FUNCTION STATS shows as running.
-fn running(client: &mut Client) -> Option<String> {
+fn running_script(client: &mut Client) -> Option<String> {
     Some(client.run("FUNCTION STATS").field("running_script")?.field("name")?.clone().text())
 }
 
@@ -66,8 +66,8 @@ fn eval_caches_a_bounded_number_of_scripts_and_none_that_does_not_compile() {
         }
     }
     assert_eq!(client.info("stats", "evicted_scripts"), "10");
-    let known = ["return 9", "return 10", "return 'loaded'"].map(|script| exists(&mut client, script));
-    assert_eq!(known, [false, true, true]);
+    let are_cached = ["return 9", "return 10", "return 'loaded'"].map(|script| exists(&mut client, script));
+    assert_eq!(are_cached, [false, true, true]);
 }
 
 #[test]
@@ -75,17 +75,18 @@ fn an_endless_script_is_visible_at_every_node_and_ends_with_its_client() {
     let cluster = Cluster::start(3);
     let mut observer = cluster.client(2);
     // At least one of the two scripts runs on a node other than the one its client is connected to.
-    for entry in 0..2 {
-        let mut client = cluster.client(entry);
+    for node in 0..2 {
+        let mut client = cluster.client(node);
         // The PING stays queued behind the script, and must not keep the node from noticing the disconnect.
-        let requests = [encode(&[b"EVAL", ENDLESS.as_bytes(), b"1", b"k"]), encode(&[b"PING"])].concat();
+        let requests =
+            [encode(&[b"EVAL", ENDLESS_SCRIPT.as_bytes(), b"1", b"k"]), encode(&[b"PING"])].concat();
         client.send_raw(&requests).unwrap();
-        eventually_equals("the script is running", &Some(sha1hex(ENDLESS.as_bytes())), || {
-            running(&mut observer)
+        eventually_equals("the script is running", &Some(sha1hex(ENDLESS_SCRIPT.as_bytes())), || {
+            running_script(&mut observer)
         });
         drop(client);
         assert_eq!(eval(&mut observer, "return redis.call('GET', KEYS[1])", "k"), Reply::Null);
-        assert_eq!(running(&mut observer), None);
+        assert_eq!(running_script(&mut observer), None);
     }
 }
 
@@ -96,12 +97,12 @@ fn an_endless_script_ends_with_its_user_or_at_the_timeout() {
     admin.run("ACL SETUSER app on >p ~* &* +@all");
     app.run("AUTH app p");
     app.send_raw(&encode(&[b"EVAL", b"while true do end", b"0"])).unwrap();
-    eventually("the script is running", || running(&mut admin).ok_or(()));
+    eventually("the script is running", || running_script(&mut admin).ok_or(()));
     assert_eq!(admin.run("ACL DELUSER app"), Reply::Integer(1));
     assert!(app.receive().unwrap().error().contains("its user was deleted"));
 
     assert_eq!(admin.run("CONFIG SET script-timeout-ms 100"), Reply::ok());
-    for script in [ENDLESS, "while true do redis.pcall('SET', KEYS[1], 'partial') end"] {
+    for script in [ENDLESS_SCRIPT, "while true do redis.pcall('SET', KEYS[1], 'partial') end"] {
         assert!(eval(&mut admin, script, "k").error().contains("script-timeout-ms"), "{script}");
     }
     assert_eq!(admin.run("GET k"), Reply::Null);

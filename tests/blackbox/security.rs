@@ -47,7 +47,7 @@ fn protected_mode_rejects_remote_clients_with_an_explanation() {
     node.start(&["--bind", "0.0.0.0"]);
     let mut local = node.client_when_ready();
     let remote = SocketAddr::new(address, node.port);
-    let reply = Client::try_connect(remote).unwrap().rest().unwrap();
+    let reply = Client::try_connect(remote).unwrap().read_until_close().unwrap();
     let reply = String::from_utf8(reply).unwrap();
     assert!(
         reply.starts_with("-DENIED Gyre is running in protected mode") && reply.ends_with("\r\n"),
@@ -101,8 +101,8 @@ fn a_web_page_cannot_run_commands() {
             client.run(&format!("AUTH {password}"));
         }
         eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET mine kept"));
-        let form = "Content-Type: text/plain\r\n\r\nAUTH secret\r\nSET stolen 1\r\nFLUSHALL\r\n";
-        for start in [
+        let payload = "Content-Type: text/plain\r\n\r\nAUTH secret\r\nSET stolen 1\r\nFLUSHALL\r\n";
+        for request_head in [
             "POST / HTTP/1.1\r\nHost: x\r\n",
             "PUT / HTTP/1.1\r\nHost: x\r\n",
             "GET / HTTP/1.1\r\n",
@@ -111,10 +111,10 @@ fn a_web_page_cannot_run_commands() {
             "Host: x\r\n",
             "*1\r\n$4\r\npost\r\n",
         ] {
-            let mut page = node.client();
-            page.send_raw(format!("{start}{form}").as_bytes()).unwrap();
+            let mut browser = node.client();
+            browser.send_raw(format!("{request_head}{payload}").as_bytes()).unwrap();
             // Expect only EOF, or a reset because the server did not read the whole request.
-            assert!(page.rest().unwrap_or_default().is_empty(), "{start}");
+            assert!(browser.read_until_close().unwrap_or_default().is_empty(), "{request_head}");
         }
         assert_eq!(client.run("KEYS *"), Reply::Array(vec![Reply::bulk("mine")]));
         node.wait_for_log("possibly a cross-protocol attack");

@@ -14,7 +14,7 @@ fn set(client: &mut Client, key: &str, context: &str, value: &str) -> Reply {
     client.call(&[b"VC.SET", key.as_bytes(), context.as_bytes(), value.as_bytes()])
 }
 
-fn error(client: &mut Client, arguments: &[&str]) -> String {
+fn error_of(client: &mut Client, arguments: &[&str]) -> String {
     let arguments: Vec<&[u8]> = arguments.iter().map(|argument| argument.as_bytes()).collect();
     client.call(&arguments).error().to_string()
 }
@@ -25,10 +25,10 @@ fn writes_with_a_context_are_rejected_in_transactions_and_scripts() {
     let mut client = cluster.client(0);
     for command in [&["VC.SET", "k", "", "v"][..], &["VC.DEL", "k", ""]] {
         assert_eq!(client.run("MULTI"), Reply::ok());
-        assert!(error(&mut client, command).contains("not allowed inside a transaction"));
+        assert!(error_of(&mut client, command).contains("not allowed inside a transaction"));
         assert!(client.run("EXEC").error().starts_with("EXECABORT"));
         let script = [&["EVAL", "return redis.call(unpack(ARGV))", "0"], command].concat();
-        assert!(error(&mut client, &script).contains("not allowed from script"));
+        assert!(error_of(&mut client, &script).contains("not allowed from script"));
     }
     assert_eq!(client.run("MSET k 1 j 2"), Reply::ok());
 }
@@ -75,7 +75,7 @@ fn siblings_expire_independently() {
         (&["VC.SET", "k", ""], "ERR wrong number of arguments for 'vc.set' command"),
         (&["VC.DEL", "k"], "ERR wrong number of arguments for 'vc.del' command"),
     ] {
-        assert_eq!(error(client, arguments), text, "{arguments:?}");
+        assert_eq!(error_of(client, arguments), text, "{arguments:?}");
     }
 }
 
@@ -85,20 +85,21 @@ fn an_invalid_or_foreign_context_is_rejected_with_a_specific_error() {
     let client = &mut cluster.client(0);
     set(client, "k", "", "v");
     let (context, _) = get(client, "k");
-    let corrupted = "BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster";
-    let foreign = "BADCONTEXT the context belongs to another key or database";
+    let corrupted_error =
+        "BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster";
+    let foreign_error = "BADCONTEXT the context belongs to another key or database";
     let last = if context.ends_with('A') { "Q" } else { "A" };
     let tampered = format!("{}{last}", &context[..context.len() - 1]);
     for context in ["x", "not a context", &context[..20], &tampered, &"A".repeat(100_000)] {
-        assert_eq!(error(client, &["VC.SET", "k", context, "v"]), corrupted, "{context:?}");
-        assert_eq!(error(client, &["VC.DEL", "k", context]), corrupted, "{context:?}");
+        assert_eq!(error_of(client, &["VC.SET", "k", context, "v"]), corrupted_error, "{context:?}");
+        assert_eq!(error_of(client, &["VC.DEL", "k", context]), corrupted_error, "{context:?}");
     }
-    assert_eq!(error(client, &["VC.SET", "other", &context, "v"]), foreign);
+    assert_eq!(error_of(client, &["VC.SET", "other", &context, "v"]), foreign_error);
     client.run("SELECT 1");
-    assert_eq!(error(client, &["VC.SET", "k", &context, "v"]), foreign);
+    assert_eq!(error_of(client, &["VC.SET", "k", &context, "v"]), foreign_error);
     let elsewhere = Cluster::start(1);
     let outsider = &mut elsewhere.client(0);
-    assert_eq!(error(outsider, &["VC.SET", "k", &context, "v"]), corrupted);
+    assert_eq!(error_of(outsider, &["VC.SET", "k", &context, "v"]), corrupted_error);
     let long = vec![b'x'; (8 << 20) + 1];
     let reply = outsider.call(&[b"VC.SET", b"k", b"", &long]);
     assert_eq!(reply.error(), "ERR value exceeds the maximum size of a sibling (8 MiB)");
@@ -212,9 +213,9 @@ struct EmulatedPartition {
 }
 
 impl EmulatedPartition {
-    fn switch(&mut self, side: Side) {
+    fn switch_to(&mut self, side: Side) {
         let (up, down): (&[usize], &[usize]) = match side {
-            Side::Client => (&[0, 1, 2], &[]),
+            Side::Any => (&[0, 1, 2], &[]),
             Side::Left => (&[0], &[1, 2]),
             Side::Right => (&[1, 2], &[0]),
         };
@@ -230,7 +231,7 @@ impl EmulatedPartition {
             }
         }
         match side {
-            Side::Client => self.cluster.wait_until_ready(),
+            Side::Any => self.cluster.wait_until_ready(),
             _ => self.cluster.wait_until_marked_down(down),
         }
         self.side = side;
@@ -240,7 +241,7 @@ impl EmulatedPartition {
 impl CartCluster for EmulatedPartition {
     fn client(&mut self, side: Side) -> Client {
         if self.is_partitioned && side != self.side {
-            self.switch(side);
+            self.switch_to(side);
         }
         let mut client = self.cluster.client(if side == Side::Right { 1 } else { 0 });
         if self.is_partitioned {
@@ -253,7 +254,7 @@ impl CartCluster for EmulatedPartition {
     fn apply_event(&mut self, event: NetworkEvent) {
         self.is_partitioned = event == NetworkEvent::Partition;
         if !self.is_partitioned {
-            self.switch(Side::Client);
+            self.switch_to(Side::Any);
         }
     }
 }
@@ -261,7 +262,7 @@ impl CartCluster for EmulatedPartition {
 #[test]
 fn the_shopping_cart_of_the_documentation_loses_nothing() {
     let cluster = Cluster::start(3);
-    run_cart_example(&mut EmulatedPartition { cluster, is_partitioned: false, side: Side::Client });
+    run_cart_example(&mut EmulatedPartition { cluster, is_partitioned: false, side: Side::Any });
 }
 
 #[test]

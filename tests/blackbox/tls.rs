@@ -72,17 +72,17 @@ fn clients_need_a_certificate_unless_it_is_optional() {
 #[test]
 fn an_unfinished_handshake_times_out_and_blocks_no_other_client() {
     let server = TlsNode::start(&["--tls-auth-clients", "no", "--maxclients", "20"]);
-    let mut slow: Vec<TcpStream> =
+    let mut stalled_clients: Vec<TcpStream> =
         (0..10).map(|_| TcpStream::connect(("127.0.0.1", server.port)).unwrap()).collect();
     // The beginning of a ClientHello.
-    slow.iter_mut().for_each(|client| client.write_all(&[22, 3, 1, 2, 0, 1]).unwrap());
+    stalled_clients.iter_mut().for_each(|client| client.write_all(&[22, 3, 1, 2, 0, 1]).unwrap());
     assert_eq!(server.ping(None).unwrap(), "+PONG");
     let mut plain = Client::connect(server.port);
     plain.send_raw(b"*1\r\n$4\r\nPING\r\n").unwrap();
-    let alert = plain.rest().unwrap();
+    let alert = plain.read_until_close().unwrap();
     assert!(alert.first() == Some(&21), "expected a TLS alert, got {alert:?}");
     server.node.wait_for_log("the other side does not use TLS");
-    for mut client in slow {
+    for mut client in stalled_clients {
         client.set_read_timeout(Some(Duration::from_secs(40))).unwrap();
         // Expect EOF, or a reset because the server did not read all the input.
         assert_eq!(client.read(&mut [0]).unwrap_or(0), 0);
@@ -236,8 +236,8 @@ fn missing_or_mismatched_tls_files_prevent_startup() {
     assert!(startup_error(&[]).contains("TLS needs tls-cert-file"));
     let without_ca = &authority.flags(&one)[..4];
     assert!(startup_error(without_ca).contains("TLS needs tls-ca-cert-file, or tls-auth-clients no"));
-    let mixed = CertificateFiles { cert: one.cert.clone(), key: other.key };
-    let text = startup_error(&authority.flags(&mixed));
+    let mismatched = CertificateFiles { cert: one.cert.clone(), key: other.key };
+    let text = startup_error(&authority.flags(&mismatched));
     assert!(text.contains("tls-cert-file and tls-key-file: "), "{text}");
     let missing = CertificateFiles { cert: dir.path().join("none.crt"), key: one.key };
     let text = startup_error(&authority.flags(&missing));

@@ -36,19 +36,19 @@ fn status(cluster: &Cluster, index: usize) -> Value {
     cluster.nodes[index].run_cli_json(&["status"])
 }
 
-fn purged(cluster: &Cluster, index: usize) -> u64 {
+fn purged_keys(cluster: &Cluster, index: usize) -> u64 {
     status(cluster, index)["purged-keys"].as_u64().unwrap()
 }
 
 /// Waits until each of `nodes` has purged `keys` keys since it started.
-fn wait_purged(cluster: &Cluster, nodes: &[usize], keys: u64) {
+fn wait_until_purged(cluster: &Cluster, nodes: &[usize], keys: u64) {
     let deadline = Instant::now() + PURGE_TIMEOUT;
     for &index in nodes {
-        while purged(cluster, index) < keys {
+        while purged_keys(cluster, index) < keys {
             assert!(Instant::now() < deadline, "node {index}: {:#}", status(cluster, index));
             std::thread::sleep(Duration::from_millis(200));
         }
-        assert_eq!(purged(cluster, index), keys, "node {index} purged too many keys");
+        assert_eq!(purged_keys(cluster, index), keys, "node {index} purged too many keys");
     }
 }
 
@@ -68,21 +68,21 @@ fn replicas_in_state(client: &mut Client, key: &str, state: &str) -> usize {
     replicas.iter().filter(|replica| replica.field("state") == Some(&Reply::bulk(state))).count()
 }
 
-fn set_all(client: &mut Client, names: std::ops::Range<usize>) {
-    let lines: Vec<String> = names.map(|key| format!("SET d:{key} value-{key}")).collect();
+fn set_all(client: &mut Client, key_numbers: std::ops::Range<usize>) {
+    let lines: Vec<String> = key_numbers.map(|key| format!("SET d:{key} value-{key}")).collect();
     assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
 }
 
-fn delete_all(client: &mut Client, names: std::ops::Range<usize>) {
-    let lines: Vec<String> = names.map(|key| format!("DEL d:{key}")).collect();
+fn delete_all(client: &mut Client, key_numbers: std::ops::Range<usize>) {
+    let lines: Vec<String> = key_numbers.map(|key| format!("DEL d:{key}")).collect();
     assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::Integer(1)));
 }
 
 /// Asserts that these keys are absent through every node, whichever replica serves the read.
-fn assert_absent(cluster: &Cluster, names: std::ops::Range<usize>) {
+fn assert_absent(cluster: &Cluster, key_numbers: std::ops::Range<usize>) {
     for mut client in cluster.clients() {
         client.run("CONSISTENCY READ ONE");
-        let lines: Vec<String> = names.clone().map(|key| format!("GET d:{key}")).collect();
+        let lines: Vec<String> = key_numbers.clone().map(|key| format!("GET d:{key}")).collect();
         // A node that has just restarted forwards reads to its peers, and may not be connected to them yet.
         let output = eventually("every read succeeds", || {
             let replies = client.pipeline(&lines);
@@ -96,7 +96,7 @@ fn assert_absent(cluster: &Cluster, names: std::ops::Range<usize>) {
         assert_eq!(output, []);
     }
     let mut client = cluster.client(0);
-    for key in names.step_by(37) {
+    for key in key_numbers.step_by(37) {
         assert_eq!(replicas_in_state(&mut client, &format!("d:{key}"), "live"), 0);
     }
 }
@@ -108,12 +108,12 @@ fn deleted_and_expired_keys_are_purged_from_every_disk_and_can_be_written_again(
     set_all(&mut client, 0..300);
     let counters: Vec<String> = (0..20).map(|key| format!("INCRBY c:{key} 5")).collect();
     client.pipeline(&counters);
-    let short: Vec<String> = (0..40).map(|key| format!("SET e:{key} value PX 300")).collect();
-    client.pipeline(&short);
+    let expiring: Vec<String> = (0..40).map(|key| format!("SET e:{key} value PX 300")).collect();
+    client.pipeline(&expiring);
     delete_all(&mut client, 0..200);
     client.pipeline(&(0..10).map(|key| format!("DEL c:{key}")).collect::<Vec<_>>());
     assert_eq!(status(&cluster, 0)["gc-watermark-age-seconds"], Value::Null, "there is no GC watermark yet");
-    wait_purged(&cluster, &[0, 1, 2], 200 + 10 + 40);
+    wait_until_purged(&cluster, &[0, 1, 2], 200 + 10 + 40);
     assert_absent(&cluster, 0..200);
     let gc_watermark_seconds = status(&cluster, 1)["gc-watermark-age-seconds"].as_u64().unwrap();
     assert!(gc_watermark_seconds >= GRACE.as_secs(), "{gc_watermark_seconds}");
@@ -159,7 +159,7 @@ fn a_down_node_blocks_tombstone_gc_and_resurrects_no_key() {
     cluster.wait_until_ready();
     let deadline = Instant::now() + PURGE_TIMEOUT;
     // Each key is on three of the four nodes.
-    while (0..4).map(|index| purged(&cluster, index)).sum::<u64>() < 300 * 3 {
+    while (0..4).map(|index| purged_keys(&cluster, index)).sum::<u64>() < 300 * 3 {
         assert!(Instant::now() < deadline, "{:#}", status(&cluster, 2));
         std::thread::sleep(Duration::from_millis(200));
     }
@@ -178,7 +178,7 @@ fn a_node_down_for_longer_than_the_grace_period_expires_and_rejoins_empty() {
     cluster.wait_until_marked_down(&[2]);
     delete_all(&mut client, 0..300);
     // The other nodes expire the member and purge without it.
-    wait_purged(&cluster, &[0, 1], 300);
+    wait_until_purged(&cluster, &[0, 1], 300);
     let expired_members = |cluster: &Cluster| {
         let nodes = status(cluster, 0)["nodes"].as_array().unwrap().clone();
         nodes.iter().filter(|node| node["expired"] == true).count()
@@ -191,7 +191,7 @@ fn a_node_down_for_longer_than_the_grace_period_expires_and_rejoins_empty() {
     cluster.nodes[0].wait_for_log("must rejoin empty");
     let quarantined = std::fs::read_dir(cluster.nodes[2].store_dir().parent().unwrap()).unwrap();
     let quarantined = quarantined
-        .filter(|entry| entry.as_ref().unwrap().file_name().to_string_lossy().starts_with("store.lapsed-"));
+        .filter(|entry| entry.as_ref().unwrap().file_name().to_string_lossy().starts_with("store.expired-"));
     assert_eq!(quarantined.count(), 1, "the old store must be moved aside");
     assert!(status(&cluster, 2)["incarnation"].as_u64().unwrap() > incarnation + 1);
     // Anti-entropy restores the live keys.
@@ -214,8 +214,8 @@ fn a_node_down_for_longer_than_the_grace_period_expires_and_rejoins_empty() {
     assert_absent(&cluster, 0..300);
     // The node takes part in tombstone GC again: all three nodes purge new tombstones.
     delete_all(&mut restarted, 300..350);
-    wait_purged(&cluster, &[2], 50);
-    wait_purged(&cluster, &[0, 1], 350);
+    wait_until_purged(&cluster, &[2], 50);
+    wait_until_purged(&cluster, &[0, 1], 350);
     assert_absent(&cluster, 0..350);
 }
 

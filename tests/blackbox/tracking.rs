@@ -10,14 +10,14 @@ use crate::support::{Client, Reply, eventually_equals};
 const STALENESS_MAX: Duration = Duration::from_secs(1);
 
 /// A connection with client-side caching enabled.
-struct Tracker(Client);
+struct TrackingClient(Client);
 
-impl Tracker {
-    fn connect(cluster: &Cluster, index: usize, options: &str) -> Tracker {
+impl TrackingClient {
+    fn connect(cluster: &Cluster, index: usize, options: &str) -> TrackingClient {
         let mut client = cluster.client(index);
         client.run("HELLO 3");
         assert_eq!(client.run(&format!("CLIENT TRACKING ON {options}")), Reply::ok());
-        Tracker(client)
+        TrackingClient(client)
     }
 
     /// Returns the reply to `line`, and the keys invalidated before or together with it.
@@ -55,7 +55,7 @@ fn keys(items: Vec<Reply>) -> Vec<String> {
 #[test]
 fn a_write_through_any_node_sends_one_invalidation() {
     let cluster = Cluster::start(3);
-    let (mut reader, mut clients) = (Tracker::connect(&cluster, 0, ""), cluster.clients());
+    let (mut reader, mut clients) = (TrackingClient::connect(&cluster, 0, ""), cluster.clients());
     clients[1].run("MSET a 1 b 1 c 1 n 1");
     assert_eq!(reader.run("GET missing"), (Reply::Null, vec![]));
     assert_eq!(reader.run("MGET a b").1, [""; 0]);
@@ -86,7 +86,7 @@ fn a_write_through_any_node_sends_one_invalidation() {
 #[test]
 fn a_write_through_the_same_node_invalidates_before_it_is_acknowledged() {
     let cluster = Cluster::start(3);
-    let mut readers: Vec<Tracker> = (0..8).map(|_| Tracker::connect(&cluster, 0, "")).collect();
+    let mut readers: Vec<TrackingClient> = (0..8).map(|_| TrackingClient::connect(&cluster, 0, "")).collect();
     let mut writers: Vec<Client> = (0..4).map(|_| cluster.client(0)).collect();
     for round in 0..200 {
         for reader in &mut readers {
@@ -94,8 +94,9 @@ fn a_write_through_the_same_node_invalidates_before_it_is_acknowledged() {
             let expected = if round == 0 { Reply::Null } else { Reply::bulk(&(round - 1).to_string()) };
             assert_eq!((value, invalidated), (expected, vec![]), "round {round}");
         }
-        let line = [format!("SET k {round}"), format!("GETSET k {round}"), format!("MSET k {round} other 1")];
-        writers[round % 4].run(&line[round % 3]);
+        let writes =
+            [format!("SET k {round}"), format!("GETSET k {round}"), format!("MSET k {round} other 1")];
+        writers[round % 4].run(&writes[round % 3]);
         for reader in &mut readers {
             // Any invalidation sent so far arrives before the reply to this request.
             assert_eq!(reader.run("PING").1, ["k"], "round {round}");
@@ -107,7 +108,7 @@ fn a_write_through_the_same_node_invalidates_before_it_is_acknowledged() {
 #[test]
 fn a_transaction_invalidates_its_keys_before_its_reply_on_any_primary() {
     let cluster = Cluster::start(3);
-    let (mut reader, mut writer) = (Tracker::connect(&cluster, 0, ""), cluster.client(0));
+    let (mut reader, mut writer) = (TrackingClient::connect(&cluster, 0, ""), cluster.client(0));
     for number in 0..40 {
         let key = format!("undeclared{number}");
         reader.run(&format!("GET {key}"));
@@ -120,7 +121,7 @@ fn a_transaction_invalidates_its_keys_before_its_reply_on_any_primary() {
 #[test]
 fn keys_read_by_transactions_and_scripts_are_tracked() {
     let cluster = Cluster::start(3);
-    let (mut reader, mut writer) = (Tracker::connect(&cluster, 0, "OPTIN"), cluster.client(0));
+    let (mut reader, mut writer) = (TrackingClient::connect(&cluster, 0, "OPTIN"), cluster.client(0));
     let script = ["EVAL return(redis.call('GET',KEYS[1])) 1 b"];
     for (key, lines) in [("a", &["MULTI", "PTTL a", "GET a", "EXEC"][..]), ("b", &script)] {
         reader.0.run("CLIENT CACHING YES");
@@ -134,7 +135,7 @@ fn keys_read_by_transactions_and_scripts_are_tracked() {
 fn a_reply_that_is_already_stale_is_followed_by_its_invalidation() {
     let cluster = Cluster::start(1);
     for begin in ["CLIENT TRACKING ON\r\nMULTI", "MULTI\r\nCLIENT TRACKING ON"] {
-        let mut reader = Tracker(cluster.client(0));
+        let mut reader = TrackingClient(cluster.client(0));
         reader.0.run("HELLO 3");
         reader.0.send_raw(format!("{begin}\r\nGET k\r\nSET k 1\r\nEXEC\r\n").as_bytes()).unwrap();
         while !matches!(reader.0.receive().unwrap(), Reply::Array(_)) {}
@@ -147,7 +148,7 @@ fn broadcast_mode_invalidates_keys_that_the_client_has_not_read() {
     let cluster = Cluster::start(4);
     let mut clients = cluster.clients();
     clients[1].run("SET cart:expiring 1 PX 4000");
-    let mut reader = Tracker::connect(&cluster, 0, "BCAST PREFIX user: PREFIX cart:");
+    let mut reader = TrackingClient::connect(&cluster, 0, "BCAST PREFIX user: PREFIX cart:");
     let lines = ["SET user:1 1", "HSET cart:2 a 1", "MSET other 1 user:3 1", "INCR user:4"];
     for (client, line) in clients.iter_mut().zip(lines) {
         client.run("SET users 1");
@@ -166,7 +167,7 @@ fn broadcast_mode_invalidates_keys_that_the_client_has_not_read() {
 #[test]
 fn an_expired_key_is_invalidated_in_time() {
     let cluster = Cluster::start(3);
-    let (mut reader, mut writer) = (Tracker::connect(&cluster, 0, ""), cluster.client(1));
+    let (mut reader, mut writer) = (TrackingClient::connect(&cluster, 0, ""), cluster.client(1));
     writer.run("SET k 1 PX 300");
     assert_eq!(reader.run("GET k").0, Reply::bulk("1"));
     assert_eq!(reader.next_invalidation(), ["k"]);
@@ -177,19 +178,19 @@ fn an_expired_key_is_invalidated_in_time() {
 fn optin_optout_and_noloop_select_the_tracked_keys() {
     let cluster = Cluster::start(1);
     let mut writer = cluster.client(0);
-    let is_invalidated = |reader: &mut Tracker, writer: &mut Client, lines: &[&str]| {
+    let is_invalidated = |reader: &mut TrackingClient, writer: &mut Client, lines: &[&str]| {
         lines.iter().for_each(|line| drop(reader.0.run(line)));
         writer.run("INCR k");
         !reader.run("PING").1.is_empty()
     };
-    let mut reader = Tracker::connect(&cluster, 0, "OPTIN");
+    let mut reader = TrackingClient::connect(&cluster, 0, "OPTIN");
     assert!(!is_invalidated(&mut reader, &mut writer, &["GET k"]));
     assert!(is_invalidated(&mut reader, &mut writer, &["CLIENT CACHING YES", "GET k"]));
     assert!(!is_invalidated(&mut reader, &mut writer, &["CLIENT CACHING YES", "ECHO x", "GET k"]));
-    let mut reader = Tracker::connect(&cluster, 0, "OPTOUT");
+    let mut reader = TrackingClient::connect(&cluster, 0, "OPTOUT");
     assert!(is_invalidated(&mut reader, &mut writer, &["GET k"]));
     assert!(!is_invalidated(&mut reader, &mut writer, &["CLIENT CACHING NO", "GET k"]));
-    let mut reader = Tracker::connect(&cluster, 0, "NOLOOP");
+    let mut reader = TrackingClient::connect(&cluster, 0, "NOLOOP");
     reader.run("GET k");
     assert_eq!(reader.run("INCR k").1, [""; 0]);
     assert!(is_invalidated(&mut reader, &mut writer, &["GET k"]));
@@ -207,7 +208,7 @@ fn optin_optout_and_noloop_select_the_tracked_keys() {
 #[test]
 fn entries_beyond_the_tracking_table_limit_are_invalidated() {
     let cluster = Cluster::start_with(1, &["--tracking-table-max-keys", "100"]);
-    let mut reader = Tracker::connect(&cluster, 0, "");
+    let mut reader = TrackingClient::connect(&cluster, 0, "");
     let invalidated: usize = (0..1_000).map(|key| reader.run(&format!("GET key:{key}")).1.len()).sum();
     std::thread::sleep(Duration::from_millis(100));
     assert_eq!(invalidated + reader.run("PING").1.len(), 900);
@@ -253,21 +254,21 @@ fn a_resp3_redirect_needs_no_subscription_and_reports_a_closed_target() {
     assert_eq!(reader.run(&format!("CLIENT TRACKING ON REDIRECT {id}")), Reply::ok());
     reader.run("GET k");
     writer.run("SET k v");
-    assert_eq!(keys(push(&mut other)), ["k"]);
+    assert_eq!(keys(next_push(&mut other)), ["k"]);
     reader.run("GET k");
     drop(other);
     eventually_equals("the redirect target has disconnected", &false, || {
         cluster.client(0).run("CLIENT LIST").text().contains(&format!("id={id} "))
     });
     writer.run("SET k w");
-    assert_eq!(push(&mut reader), [Reply::bulk("tracking-redir-broken"), Reply::Integer(id)]);
+    assert_eq!(next_push(&mut reader), [Reply::bulk("tracking-redir-broken"), Reply::Integer(id)]);
     assert_eq!(
         reader.run(&format!("CLIENT TRACKING ON REDIRECT {id}")).error(),
         "ERR The client ID you want redirect to does not exist"
     );
 }
 
-fn push(client: &mut Client) -> Vec<Reply> {
+fn next_push(client: &mut Client) -> Vec<Reply> {
     match client.receive().unwrap() {
         Reply::Push(items) => items,
         other => panic!("expected a push message, got {other:?}"),
@@ -281,7 +282,7 @@ fn tracking_applies_to_commands_pipelined_directly_after_it() {
         "CLIENT TRACKING ON OPTIN\r\nCLIENT CACHING YES\r\nGET k",
         "MULTI\r\nCLIENT TRACKING ON\r\nGET k\r\nEXEC",
     ] {
-        let mut reader = Tracker(cluster.client(0));
+        let mut reader = TrackingClient(cluster.client(0));
         reader.run(&format!("HELLO 3\r\n{lines}"));
         cluster.client(0).run("INCR k");
         assert_eq!(reader.run("PING").1, ["k"], "{lines}");

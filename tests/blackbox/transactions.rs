@@ -10,7 +10,7 @@ fn call(client: &mut Client, args: &[&str]) -> Reply {
 }
 
 /// Sums all accounts in one transaction.
-fn sum(client: &mut Client, accounts: usize) -> i64 {
+fn total_balance(client: &mut Client, accounts: usize) -> i64 {
     client.run("MULTI");
     (0..accounts).for_each(|account| drop(client.run(&format!("GET account{account}"))));
     let Reply::Array(values) = client.run("EXEC") else { panic!("expected an array") };
@@ -58,7 +58,7 @@ fn concurrent_transfers_preserve_the_total_balance() {
             });
         }
         for mut client in cluster.clients() {
-            scope.spawn(move || (0..40).for_each(|_| assert_eq!(sum(&mut client, ACCOUNTS), 400)));
+            scope.spawn(move || (0..40).for_each(|_| assert_eq!(total_balance(&mut client, ACCOUNTS), 400)));
         }
     });
 }
@@ -99,9 +99,10 @@ fn contending_msets_all_succeed_and_are_never_partially_visible() {
 }
 
 /// The total number of peer requests that the nodes have served.
-fn served(cluster: &Cluster) -> i64 {
-    let of = |mut client: Client| client.info("gyre", "replica_requests_served").parse::<i64>().unwrap();
-    cluster.clients().into_iter().map(of).sum()
+fn peer_requests_served(cluster: &Cluster) -> i64 {
+    let served_by =
+        |mut client: Client| client.info("gyre", "replica_requests_served").parse::<i64>().unwrap();
+    cluster.clients().into_iter().map(served_by).sum()
 }
 
 #[test]
@@ -115,9 +116,9 @@ fn a_script_takes_two_round_trips_regardless_of_its_commands() {
             assert_eq!(call(client, &["EVAL", script, "1", "queue:"]), Reply::Integer(1));
         };
         run(&mut client);
-        let before = served(&cluster);
+        let before = peer_requests_served(&cluster);
         (0..RUNS).for_each(|_| run(&mut client));
-        served(&cluster) - before
+        peer_requests_served(&cluster) - before
     });
     // Each other replica receives three messages: prepare, commit and unlock. Forwarding the script from the
     // client's node to the primary takes one more.
@@ -129,35 +130,38 @@ fn a_script_takes_two_round_trips_regardless_of_its_commands() {
 fn watch_prevents_lost_updates_across_nodes() {
     const PER_CLIENT: i64 = 30;
     let cluster = Cluster::start(3);
-    let changed: i64 = thread::scope(|scope| {
-        let count = |client: &mut Client| {
-            let mut changed = 0;
-            while changed < PER_CLIENT {
+    let increments: i64 = thread::scope(|scope| {
+        let increment_repeatedly = |client: &mut Client| {
+            let mut increments = 0;
+            while increments < PER_CLIENT {
                 client.run("WATCH count");
                 let current = client.run("GET count");
                 let current = if current == Reply::Null { 0 } else { current.text().parse::<i64>().unwrap() };
                 client.run("MULTI");
                 client.run(&format!("SET count {}", current + 1));
                 match client.run("EXEC") {
-                    Reply::Array(_) => changed += 1,
+                    Reply::Array(_) => increments += 1,
                     reply => assert_eq!(reply, Reply::Null),
                 }
             }
-            changed
+            increments
         };
-        let threads: Vec<_> =
-            cluster.clients().into_iter().map(|mut client| scope.spawn(move || count(&mut client))).collect();
+        let threads: Vec<_> = cluster
+            .clients()
+            .into_iter()
+            .map(|mut client| scope.spawn(move || increment_repeatedly(&mut client)))
+            .collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).sum()
     });
-    assert_eq!(cluster.client(1).run("GET count"), Reply::bulk(&changed.to_string()));
+    assert_eq!(cluster.client(1).run("GET count"), Reply::bulk(&increments.to_string()));
 }
 
 #[test]
 fn each_element_wakes_one_blocked_client_in_the_cluster() {
     const PER_CLIENT: usize = 40;
     let cluster = Cluster::start(3);
-    let taken: Vec<String> = thread::scope(|scope| {
-        let take = |client: &mut Client| -> Vec<String> {
+    let elements: Vec<String> = thread::scope(|scope| {
+        let pop_repeatedly = |client: &mut Client| -> Vec<String> {
             (0..PER_CLIENT)
                 .map(|_| {
                     let reply = client.run("BLPOP none queue 30");
@@ -167,15 +171,18 @@ fn each_element_wakes_one_blocked_client_in_the_cluster() {
                 })
                 .collect()
         };
-        let threads: Vec<_> =
-            cluster.clients().into_iter().map(|mut client| scope.spawn(move || take(&mut client))).collect();
+        let threads: Vec<_> = cluster
+            .clients()
+            .into_iter()
+            .map(|mut client| scope.spawn(move || pop_repeatedly(&mut client)))
+            .collect();
         let mut producers = cluster.clients();
         for element in 0..3 * PER_CLIENT {
             assert!(producers[element % 3].run(&format!("RPUSH queue {element}")).integer() > 0);
         }
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
-    assert_eq!(taken.iter().collect::<BTreeSet<_>>().len(), 3 * PER_CLIENT);
+    assert_eq!(elements.iter().collect::<BTreeSet<_>>().len(), 3 * PER_CLIENT);
     assert_eq!(cluster.client(0).run("LLEN queue"), Reply::Integer(0));
 }
 
@@ -199,7 +206,7 @@ fn blmove_keeps_waiting_while_a_required_replica_is_down() {
 }
 
 #[test]
-fn a_loaded_script_runs_on_every_node_and_can_be_killed_from_any() {
+fn a_loaded_script_runs_on_every_node_and_can_be_killed_from_any_node() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     let sha = call(&mut clients[0], &["SCRIPT", "LOAD", "return redis.call('INCR', KEYS[1])"]).text();
@@ -262,15 +269,15 @@ fn a_disconnected_blocked_client_pops_nothing_and_its_pipeline_is_dropped() {
     let cluster = Cluster::start(1);
     let (mut waiter, mut other) = (cluster.client(0), cluster.client(0));
     waiter.send_raw(b"BLPOP queue 1e19\r\nRPUSH queue unexpected\r\n").unwrap();
-    let mut await_blocked = |count: usize| {
+    let mut wait_for_blocked_clients = |count: usize| {
         eventually("blocked_clients has the expected value", || {
             let info = other.run("INFO clients").text();
             if info.contains(&format!("blocked_clients:{count}")) { Ok(()) } else { Err(info) }
         });
     };
-    await_blocked(1);
+    wait_for_blocked_clients(1);
     drop(waiter);
-    await_blocked(0);
+    wait_for_blocked_clients(0);
     assert_eq!(other.run("RPUSH queue job"), Reply::Integer(1));
     assert_eq!(other.run("LPOP queue"), Reply::bulk("job"));
 }
@@ -314,7 +321,7 @@ fn commands_pipelined_after_a_transaction_do_not_affect_its_connection_state() {
             let mut client = cluster.client(node);
             client.send_raw(requests.replace(", ", "\r\n").as_bytes()).unwrap();
             client.finish_sending();
-            let replies = String::from_utf8(client.rest().unwrap()).unwrap();
+            let replies = String::from_utf8(client.read_until_close().unwrap()).unwrap();
             assert!(replies.starts_with(expected), "{requests}: {replies:?}");
         }
     }

@@ -41,15 +41,16 @@ fn transactions_and_scripts_are_authorized_on_any_primary() {
     for key in 0..12 {
         for client in &mut logged_in(&cluster, "p") {
             let script = format!("return redis.call('SET', KEYS[1], 'v') and redis.call('GET', 'x{key}')");
-            let own = format!("app:{key}");
-            let rejected = client.call(&[b"EVAL", script.as_bytes(), b"1", own.as_bytes()]);
+            let own_key = format!("app:{key}");
+            let rejected = client.call(&[b"EVAL", script.as_bytes(), b"1", own_key.as_bytes()]);
             assert!(
                 rejected.error().starts_with("ERR ACL failure in script: No permissions to access a key"),
                 "{rejected:?}"
             );
-            let check_script =
-                format!("return {{redis.acl_check_cmd('GET', '{own}'), redis.acl_check_cmd('GET', 'x')}}");
-            let permissions = client.call(&[b"EVAL", check_script.as_bytes(), b"1", own.as_bytes()]);
+            let check_script = format!(
+                "return {{redis.acl_check_cmd('GET', '{own_key}'), redis.acl_check_cmd('GET', 'x')}}"
+            );
+            let permissions = client.call(&[b"EVAL", check_script.as_bytes(), b"1", own_key.as_bytes()]);
             assert_eq!(permissions, Reply::Array(vec![Reply::Integer(1), Reply::Null]));
             client.run("MULTI");
             assert_eq!(client.run(&format!("GET x{key}")).error(), DENIED);
@@ -91,10 +92,10 @@ fn an_isolated_node_enforces_the_acl_after_a_restart() {
     let mut cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~* &* +@all");
-    let mut insider = logged_in(&cluster, "p").remove(0);
+    let mut app = logged_in(&cluster, "p").remove(0);
     assert_eq!(admin.run("ACL SETUSER default off"), Reply::ok());
-    assert_eq!(insider.run("FLUSHALL"), Reply::ok());
-    drop((admin, insider));
+    assert_eq!(app.run("FLUSHALL"), Reply::ok());
+    drop((admin, app));
     cluster.nodes.iter_mut().for_each(crate::support::Node::kill);
     cluster.nodes[2].restart();
     let mut client = cluster.nodes[2].client_when_ready();
@@ -140,16 +141,16 @@ fn revoked_permissions_apply_to_running_scripts_and_monitors() {
     let cluster = Cluster::start(1);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~* &* +@all");
-    let (mut scripting, mut monitor) =
+    let (mut script_client, mut monitor) =
         (logged_in(&cluster, "p").remove(0), logged_in(&cluster, "p").remove(0));
     assert_eq!(monitor.run("MONITOR"), Reply::ok());
-    scripting.send_raw(b"EVAL \"while true do redis.call('GET', 'k') end\" 0\r\n").unwrap();
+    script_client.send_raw(b"EVAL \"while true do redis.call('GET', 'k') end\" 0\r\n").unwrap();
     let is_idle =
         |admin: &mut Client| admin.run("FUNCTION STATS").field("running_script") == Some(&Reply::Null);
     eventually_equals("the script is running", &false, || is_idle(&mut admin));
     assert_eq!(admin.run("ACL SETUSER app resetkeys -monitor"), Reply::ok());
-    assert!(scripting.receive().unwrap().error().starts_with("ERR ACL failure in script"));
-    assert!(monitor.rest().is_ok(), "the connection is closed");
+    assert!(script_client.receive().unwrap().error().starts_with("ERR ACL failure in script"));
+    assert!(monitor.read_until_close().is_ok(), "the connection is closed");
 }
 
 #[test]

@@ -34,12 +34,12 @@ fn write(client: &mut Client, requests: &[&str], key: &str) {
 }
 
 #[track_caller]
-fn assert_wait_count(client: &mut Client, wait: &str, count: i64, after: &str) {
-    assert_eq!(client.run(wait), Reply::Integer(count), "{wait} after {after}");
+fn assert_wait_count(client: &mut Client, wait: &str, count: i64, last_write: &str) {
+    assert_eq!(client.run(wait), Reply::Integer(count), "{wait} after {last_write}");
 }
 
 /// The indices of the nodes that are replicas of `key`, the primary first.
-fn owners(cluster: &Cluster, client: &mut Client, key: &str) -> Vec<usize> {
+fn replica_nodes(cluster: &Cluster, client: &mut Client, key: &str) -> Vec<usize> {
     let replicas = client.run(&format!("GYRE REPLICAS {key}")).field("replicas").unwrap().clone().array();
     let index = |replica: &Reply| {
         let address = replica.field("address").unwrap().clone().text();
@@ -53,7 +53,7 @@ fn tag_with(cluster: &Cluster, predicate: impl Fn(&[usize]) -> bool) -> String {
     let mut client = cluster.client(0);
     (0..)
         .map(|number| format!("{{{number}}}"))
-        .find(|tag| predicate(&owners(cluster, &mut client, tag)))
+        .find(|tag| predicate(&replica_nodes(cluster, &mut client, tag)))
         .unwrap()
 }
 
@@ -79,7 +79,7 @@ fn a_frozen_replica_is_counted_only_after_it_has_thawed() {
     let cluster = Cluster::start_with(3, &["--request-timeout-ms", "60000", "--stall-timeout-ms", "50000"]);
     // `primary` is the primary of the keys, and `other` forwards to it. Each node is frozen once.
     for (primary, other, frozen) in [(0, 1, 2), (1, 2, 0), (2, 0, 1)] {
-        let tag = tag_with(&cluster, |owners| owners[0] == primary);
+        let tag = tag_with(&cluster, |replica_nodes| replica_nodes[0] == primary);
         let mut cases = cases(&cluster, &[primary, other], &tag);
         cluster.nodes[frozen].freeze_and_wait();
         for (client, key, requests) in &mut cases {
@@ -118,7 +118,7 @@ fn a_healthy_cluster_reaches_all_replicas_after_many_contended_writes() {
 #[test]
 fn writes_at_one_reach_the_two_replicas_that_are_up() {
     let mut cluster = Cluster::start(3);
-    let cases = cases(&cluster, &[0, 1], &tag_with(&cluster, |owners| owners[0] == 0));
+    let cases = cases(&cluster, &[0, 1], &tag_with(&cluster, |replica_nodes| replica_nodes[0] == 0));
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
     for (mut client, key, requests) in cases {
@@ -132,9 +132,10 @@ fn writes_at_one_reach_the_two_replicas_that_are_up() {
 #[test]
 fn only_the_replicas_of_a_key_matter_and_a_fallback_counts() {
     let mut cluster = Cluster::start(5);
-    let elsewhere = tag_with(&cluster, |owners| !owners.contains(&4) && !owners.contains(&0));
-    let cases_elsewhere = cases(&cluster, &[0], &elsewhere);
-    let cases_on_node = cases(&cluster, &[0], &tag_with(&cluster, |owners| owners[2] == 4));
+    let unaffected_tag =
+        tag_with(&cluster, |replica_nodes| !replica_nodes.contains(&4) && !replica_nodes.contains(&0));
+    let unaffected_cases = cases(&cluster, &[0], &unaffected_tag);
+    let affected_cases = cases(&cluster, &[0], &tag_with(&cluster, |replica_nodes| replica_nodes[2] == 4));
     let check = |cases: Vec<(Client, String, &[&str])>| {
         for (mut client, key, requests) in cases {
             write(&mut client, requests, &key);
@@ -142,16 +143,16 @@ fn only_the_replicas_of_a_key_matter_and_a_fallback_counts() {
         }
     };
     cluster.nodes[4].freeze_and_wait();
-    check(cases_elsewhere);
+    check(unaffected_cases);
     cluster.nodes[4].kill();
     cluster.wait_until_marked_down(&[4]);
-    check(cases_on_node);
+    check(affected_cases);
 }
 
 #[test]
 fn a_frozen_primary_neither_delays_wait_nor_counts_after_a_timeout() {
     let cluster = Cluster::start_with(3, &["--request-timeout-ms", "3000", "--stall-timeout-ms", "2500"]);
-    let key = tag_with(&cluster, |owners| owners[0] == 2);
+    let key = tag_with(&cluster, |replica_nodes| replica_nodes[0] == 2);
     let [mut earlier, mut increment, mut transaction] = [0, 0, 1].map(|node| cluster.client(node));
     write(&mut earlier, &["INCR @"], &key);
     cluster.nodes[2].freeze_and_wait();

@@ -24,7 +24,7 @@ fn hostile_bytes_get_redis_errors_and_a_closed_connection() {
         client.send_raw(b"*1\r\n$4\r\nPING\r\n").unwrap();
         let _ = client.send_raw(bytes);
         let prefix = String::from_utf8_lossy(&bytes[..bytes.len().min(30)]);
-        let reply = String::from_utf8(client.rest().unwrap()).unwrap();
+        let reply = String::from_utf8(client.read_until_close().unwrap()).unwrap();
         assert_eq!(reply, format!("+PONG\r\n-ERR Protocol error: {error}\r\n"), "{prefix}");
     }
     assert_eq!(cluster.client(0).run("PING"), Reply::Simple("PONG".into()));
@@ -38,7 +38,7 @@ fn the_peer_port_survives_garbage_input() {
         // The server may close the connection mid-send, and its reply is irrelevant.
         let _ = outsider.send_raw(bytes);
         outsider.finish_sending();
-        let _ = outsider.rest();
+        let _ = outsider.read_until_close();
     }
     assert_eq!(cluster.client(1).run("SET k v"), Reply::ok());
     assert_eq!(cluster.client(0).run("GET k"), Reply::bulk("v"));
@@ -61,7 +61,7 @@ fn unknown_commands_and_wrong_arities_keep_the_connection() {
     assert_eq!(client.receive().unwrap(), Reply::ok());
     assert_eq!(client.run("GET inline"), Reply::bulk("a b"));
     assert_eq!(client.run("QUIT"), Reply::ok());
-    assert_eq!(client.rest().unwrap(), b"");
+    assert_eq!(client.read_until_close().unwrap(), b"");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn a_command_may_have_more_than_a_million_arguments() {
 
 #[test]
 fn the_string_size_limit_of_the_coordinator_applies() {
-    const LONG: usize = (512 << 20) + 1;
+    const LONG_VALUE_BYTES: usize = (512 << 20) + 1;
     let cluster = Cluster::start(3);
     let (mut client, mut other) = (cluster.client(0), cluster.client(1));
     let expected_error = Reply::Error("ERR string exceeds maximum allowed size (proto-max-bulk-len)".into());
@@ -89,8 +89,8 @@ fn the_string_size_limit_of_the_coordinator_applies() {
     let single = Cluster::start(1);
     let mut client = single.client(0);
     assert_eq!(client.run("CONFIG SET proto-max-bulk-len 1gb"), Reply::ok());
-    assert_eq!(client.call(&[b"SET", b"long", &vec![b'v'; LONG]]), Reply::ok());
-    assert_eq!(client.run("STRLEN long"), Reply::Integer(i64::try_from(LONG).unwrap()));
+    assert_eq!(client.call(&[b"SET", b"long", &vec![b'v'; LONG_VALUE_BYTES]]), Reply::ok());
+    assert_eq!(client.run("STRLEN long"), Reply::Integer(i64::try_from(LONG_VALUE_BYTES).unwrap()));
 }
 
 #[test]
@@ -108,7 +108,8 @@ fn a_command_sent_byte_by_byte_is_parsed() {
 fn values_of_64_mib_are_replicated() {
     let cluster = Cluster::start(3);
     let (mut writer, mut reader) = (cluster.client(0), cluster.client(1));
-    let value: Vec<u8> = (0..64_u32 << 20).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+    let value: Vec<u8> =
+        (0..64_u32 << 20).map(|index| (index.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     assert_eq!(writer.call(&[b"SET", b"large", &value]), Reply::ok());
     assert_eq!(writer.run("STRLEN large"), Reply::Integer(64 << 20));
     let read = reader.call(&[b"GET", b"large"]);

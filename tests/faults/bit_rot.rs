@@ -11,7 +11,7 @@ use crate::support::{Client, Cluster, Reply, eventually};
 use crate::verify::diverged_keys;
 
 const KEYS: usize = 20_000;
-const PIPELINE: usize = 500;
+const KEYS_PER_PIPELINE: usize = 500;
 
 fn key(number: usize) -> String {
     format!("rot:{number}")
@@ -31,21 +31,21 @@ fn sst_files(dir: &Path) -> impl Iterator<Item = PathBuf> {
 
 /// The largest SST file in a data directory.
 fn largest_sst_file(dir: &Path) -> PathBuf {
-    sst_files(dir).max_by_key(|table| table.metadata().unwrap().len()).unwrap()
+    sst_files(dir).max_by_key(|sst_file| sst_file.metadata().unwrap().len()).unwrap()
 }
 
 fn flip_bits(file: &Path, percentages: &[u64]) {
     let opened = OpenOptions::new().read(true).write(true).open(file).unwrap();
     let length = opened.metadata().unwrap().len();
     for percent in percentages {
-        let (at, mut byte) = (length * percent / 100, [0]);
-        opened.read_exact_at(&mut byte, at).unwrap();
-        opened.write_all_at(&[byte[0] ^ 1], at).unwrap();
+        let (offset, mut byte) = (length * percent / 100, [0]);
+        opened.read_exact_at(&mut byte, offset).unwrap();
+        opened.write_all_at(&[byte[0] ^ 1], offset).unwrap();
     }
 }
 
-fn load(client: &mut Client) {
-    for chunk in (0..KEYS).collect::<Vec<_>>().chunks(PIPELINE) {
+fn write_all_keys(client: &mut Client) {
+    for chunk in (0..KEYS).collect::<Vec<_>>().chunks(KEYS_PER_PIPELINE) {
         let lines: Vec<String> = chunk.iter().map(|&n| format!("SET {} {}", key(n), value(n))).collect();
         assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
     }
@@ -57,7 +57,7 @@ fn flipped_bits_are_repaired_from_other_replicas_while_the_node_runs() {
     let keys: Vec<String> = (0..KEYS).map(key).collect();
     let mut client = cluster.client(0);
     assert_eq!(client.run("CONSISTENCY ALL"), Reply::ok());
-    load(&mut client);
+    write_all_keys(&mut client);
     // A restart flushes the write-ahead log to SST files.
     cluster.nodes[2].kill();
     cluster.nodes[2].restart();
@@ -79,9 +79,10 @@ fn flipped_bits_are_repaired_from_other_replicas_while_the_node_runs() {
     }
     cluster.nodes[2].wait_for_log("the corrupted files were replaced");
     eventually("every key is equal on all replicas", || {
-        let marked = reader.run("GYRE REPAIR STATUS").field("marked-slots").cloned().map(Reply::integer);
+        let marked_slots =
+            reader.run("GYRE REPAIR STATUS").field("marked-slots").cloned().map(Reply::integer);
         let differing = diverged_keys(&mut reader, &keys).len();
-        if marked == Some(0) && differing == 0 { Ok(()) } else { Err((marked, differing)) }
+        if marked_slots == Some(0) && differing == 0 { Ok(()) } else { Err((marked_slots, differing)) }
     });
     let elapsed = started.elapsed();
     assert_eq!(reader.run("CONSISTENCY ALL"), Reply::ok());
@@ -103,7 +104,7 @@ fn flipped_bits_are_repaired_from_other_replicas_while_the_node_runs() {
 #[test]
 fn a_single_node_salvages_readable_rows_and_logs_the_data_loss() {
     let mut cluster = Cluster::start(1);
-    load(&mut cluster.client(0));
+    write_all_keys(&mut cluster.client(0));
     let node = &mut cluster.nodes[0];
     node.kill();
     // A restart flushes the write-ahead log to SST files.
@@ -126,7 +127,7 @@ fn a_single_node_salvages_readable_rows_and_logs_the_data_loss() {
         }
     }
     assert!((KEYS * 9 / 10..KEYS).contains(&remaining), "{remaining}");
-    load(&mut client);
+    write_all_keys(&mut client);
     assert_eq!(client.run("DBSIZE"), Reply::Integer(i64::try_from(KEYS).unwrap()));
 }
 
@@ -149,8 +150,8 @@ fn a_node_too_corrupted_to_start_prints_recovery_instructions() {
         node.client_when_ready();
     }
     node.kill();
-    for table in sst_files(&node.store_dir()) {
-        flip_bits(&table, &(0..100).collect::<Vec<_>>());
+    for sst_file in sst_files(&node.store_dir()) {
+        flip_bits(&sst_file, &(0..100).collect::<Vec<_>>());
     }
     node.restart();
     assert!(!node.wait_for_exit().success());

@@ -1,7 +1,7 @@
 //! The Dynamo shopping cart: both sides of a network partition add different items, and none is lost.
 
 use crate::network::Network;
-use crate::processes::FLAGS;
+use crate::processes::PRODUCTION_TIMEOUTS;
 use crate::support::cart::{CartCluster, NetworkEvent, Side, run_cart_example};
 use crate::support::{Client, Cluster, eventually_equals};
 use crate::verify::pending_hints;
@@ -20,7 +20,7 @@ impl CartCluster for PartitionedCluster<'_> {
     fn client(&mut self, side: Side) -> Client {
         self.cluster.client(match side {
             Side::Left => LEFT[1],
-            Side::Client => RIGHT[0],
+            Side::Any => RIGHT[0],
             Side::Right => RIGHT[1],
         })
     }
@@ -68,6 +68,6 @@ impl PartitionedCluster<'_> {
 #[test]
 fn both_sides_of_a_partition_add_to_one_cart_and_no_item_is_lost() {
     let Some(network) = Network::start(5) else { return };
-    let cluster = network.cluster(FLAGS);
+    let cluster = network.cluster(PRODUCTION_TIMEOUTS);
     run_cart_example(&mut PartitionedCluster { network: &network, cluster });
 }

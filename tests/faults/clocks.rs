@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::load;
-use crate::processes::{FLAGS, both_levels};
+use crate::processes::{PRODUCTION_TIMEOUTS, groups_at_one_and_quorum};
 use crate::report::verify_and_report;
 use crate::support::{Cluster, Node, Reply, eventually, eventually_equals};
 
@@ -17,7 +17,7 @@ use crate::support::{Cluster, Node, Reply, eventually, eventually_equals};
 const OPERATIONS_PER_STEP: u64 = 60;
 /// The node whose clock is wrong.
 const SKEWED_NODE: usize = 1;
-const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/fake_clock.c");
+const LIBRARY_SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/fake_clock.c");
 
 /// A wall clock that the test controls.
 pub(crate) struct FakeClock {
@@ -31,8 +31,11 @@ impl FakeClock {
     /// cannot be built.
     pub(crate) fn new(dir: &Path) -> Option<FakeClock> {
         let library = dir.join("fake_clock.so");
-        let built =
-            Command::new("cc").args(["-O1", "-shared", "-fPIC", "-o"]).arg(&library).arg(SOURCE).output();
+        let built = Command::new("cc")
+            .args(["-O1", "-shared", "-fPIC", "-o"])
+            .arg(&library)
+            .arg(LIBRARY_SOURCE)
+            .output();
         let problem = match &built {
             Ok(output) if output.status.success() => None,
             Ok(output) => Some(String::from_utf8_lossy(&output.stderr).into_owned()),
@@ -72,7 +75,7 @@ impl FakeClock {
 
 /// Starts three nodes, one of which uses `clock`.
 fn cluster(clock: &FakeClock) -> Cluster {
-    Cluster::start_with_builder(3, FLAGS, |index, dir, name| {
+    Cluster::start_with_builder(3, PRODUCTION_TIMEOUTS, |index, dir, name| {
         let mut node = Node::new(dir, name);
         if index == SKEWED_NODE {
             clock.install_in(&mut node);
@@ -81,7 +84,7 @@ fn cluster(clock: &FakeClock) -> Cluster {
     })
 }
 
-fn wait_for(cluster: &Cluster, state: &str) {
+fn wait_for_clock_state(cluster: &Cluster, state: &str) {
     let mut client = cluster.client(SKEWED_NODE);
     eventually_equals("the node reports the expected clock state", &state.to_string(), || {
         client.status("clock")
@@ -93,11 +96,11 @@ fn no_acknowledged_write_is_lost_when_a_clock_jumps_an_hour_back_and_forth() {
     let dir = tempfile::tempdir().unwrap();
     let Some(clock) = FakeClock::new(dir.path()) else { return };
     let mut cluster = cluster(&clock);
-    let groups = load::run(&both_levels(&cluster), |progress| {
+    let groups = load::run(&groups_at_one_and_quorum(&cluster), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
-        for ahead in [3_600, -3_600, 3_600] {
-            clock.set(ahead);
-            wait_for(&cluster, "outvoted");
+        for ahead_seconds in [3_600, -3_600, 3_600] {
+            clock.set(ahead_seconds);
+            wait_for_clock_state(&cluster, "outvoted");
             progress.wait_for(OPERATIONS_PER_STEP);
         }
         // Its clients fail over to other nodes. The versions that it assigned must not win over their later
@@ -107,10 +110,10 @@ fn no_acknowledged_write_is_lost_when_a_clock_jumps_an_hour_back_and_forth() {
         clock.set(-3_600);
         cluster.nodes[SKEWED_NODE].restart();
         cluster.wait_until_ready();
-        wait_for(&cluster, "outvoted");
+        wait_for_clock_state(&cluster, "outvoted");
         progress.wait_for(OPERATIONS_PER_STEP);
         clock.set(0);
-        wait_for(&cluster, "agreed");
+        wait_for_clock_state(&cluster, "agreed");
         progress.wait_for(OPERATIONS_PER_STEP);
     });
     verify_and_report("a clock that jumps by an hour", &mut cluster, groups).assert_all_succeeded();
@@ -122,7 +125,7 @@ fn a_wrong_clock_is_reported_by_its_node_and_its_peers_and_does_not_expire_keys(
     let Some(clock) = FakeClock::new(dir.path()) else { return };
     let cluster = cluster(&clock);
     clock.set(3_600);
-    wait_for(&cluster, "outvoted");
+    wait_for_clock_state(&cluster, "outvoted");
     let (mut skewed, mut correct) = (cluster.client(SKEWED_NODE), cluster.client(0));
     let warnings = skewed.status("warnings");
     assert!(warnings.contains("ahead of those of most members"), "{warnings}");
@@ -154,7 +157,7 @@ fn a_single_node_keeps_versions_monotonic_when_its_clock_is_set_back_during_a_re
     let Some(clock) = FakeClock::new(dir.path()) else { return };
     let mut node = Node::new(dir.path(), "alone");
     clock.install_in(&mut node);
-    node.start(FLAGS);
+    node.start(PRODUCTION_TIMEOUTS);
     let mut client = node.client_when_ready();
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k before"));
     node.kill();
@@ -175,13 +178,13 @@ fn the_idle_timeout_is_unaffected_by_clock_jumps() {
     clock.install_in(&mut node);
     node.start(&["--timeout", "3"]);
     node.client_when_ready();
-    for ahead in [3_600, -3_600] {
+    for ahead_seconds in [3_600, -3_600] {
         let (mut client, started) = (node.client(), Instant::now());
         assert_eq!(client.run("PING"), Reply::Simple("PONG".into()));
-        clock.set(ahead);
-        assert_eq!(client.rest().unwrap(), b"");
+        clock.set(ahead_seconds);
+        assert_eq!(client.read_until_close().unwrap(), b"");
         let idle = started.elapsed();
-        assert!((TIMEOUT..2 * TIMEOUT).contains(&idle), "closed after {idle:?}, {ahead} s ahead");
+        assert!((TIMEOUT..2 * TIMEOUT).contains(&idle), "closed after {idle:?}, {ahead_seconds} s ahead");
     }
 }
 
@@ -198,7 +201,7 @@ fn a_node_whose_messages_are_rejected_still_learns_the_clocks_of_its_peers() {
     client.run("CONSISTENCY ONE");
     eventually_equals("a timestamp is issued", &Reply::ok(), || client.run("SET key value"));
     clock.set(0);
-    wait_for(&cluster, "unconfirmed");
+    wait_for_clock_state(&cluster, "unconfirmed");
     [0, 2].into_iter().for_each(|index| cluster.nodes[index].restart());
-    wait_for(&cluster, "agreed");
+    wait_for_clock_state(&cluster, "agreed");
 }

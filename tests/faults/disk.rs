@@ -42,11 +42,12 @@ impl SmallDisk {
     fn fill(&self, mebibytes: u64, number: usize) -> PathBuf {
         let path = self.0.join(format!("filler{number}"));
         let mut file = File::create(&path).unwrap();
-        while self.free() > mebibytes << 20 && file.write(&[1; 4096]).is_ok_and(|written| written > 0) {}
+        while self.free_bytes() > mebibytes << 20 && file.write(&[1; 4096]).is_ok_and(|written| written > 0) {
+        }
         path
     }
 
-    fn free(&self) -> u64 {
+    fn free_bytes(&self) -> u64 {
         let disk = rustix::fs::statvfs(&self.0).unwrap();
         disk.f_bavail * disk.f_frsize
     }
@@ -77,7 +78,7 @@ fn key(number: usize) -> String {
     format!("key:{number}")
 }
 
-fn count(keys: usize) -> Reply {
+fn integer_reply(keys: usize) -> Reply {
     Reply::Integer(i64::try_from(keys).unwrap())
 }
 
@@ -123,9 +124,9 @@ fn assert_values(client: &mut Client, numbers: impl Iterator<Item = usize>) {
 #[test]
 fn a_full_disk_rejects_only_writes_until_space_is_freed() {
     let Some((_dir, mut node, disk, mut client)) = start_on_small_disk(100) else { return };
-    let rejected = write_until_full(&mut client, 0);
-    assert!(rejected > 200, "{rejected}");
-    assert_values(&mut client, 0..rejected);
+    let first_rejected = write_until_full(&mut client, 0);
+    assert!(first_rejected > 200, "{first_rejected}");
+    assert_values(&mut client, 0..first_rejected);
     // Compaction starts now and frees space, which the filler files consume.
     let mut fillers = Vec::new();
     let mut rejections = 0;
@@ -138,7 +139,7 @@ fn a_full_disk_rejects_only_writes_until_space_is_freed() {
         assert_rejected(&mut client, line);
     }
     assert_eq!(client.run("GET counter"), Reply::bulk("7"));
-    assert_eq!(client.run("DBSIZE"), count(rejected + 1), "rejected writes have no effect");
+    assert_eq!(client.run("DBSIZE"), integer_reply(first_rejected + 1), "rejected writes have no effect");
     let warnings = client.run("GYRE STATUS").field("warnings").cloned().unwrap().array();
     assert!(warnings.into_iter().any(|warning| warning.text().contains("the disk is full")));
     let info = client.run("INFO gyre").text();
@@ -146,7 +147,7 @@ fn a_full_disk_rejects_only_writes_until_space_is_freed() {
 
     // Fill the remaining space, down to the last byte.
     fillers.push(disk.fill(0, fillers.len()));
-    assert_values(&mut client, 0..rejected);
+    assert_values(&mut client, 0..first_rejected);
     assert_rejected(&mut client, "SET other v");
     node.kill();
     node.restart();
@@ -155,7 +156,7 @@ fn a_full_disk_rejects_only_writes_until_space_is_freed() {
         reply if reply == Reply::bulk("7") => Ok(()),
         reply => Err(reply),
     });
-    assert_values(&mut client, 0..rejected);
+    assert_values(&mut client, 0..first_rejected);
     assert_rejected(&mut client, "SET other v");
     let errors = node.log().lines().filter(|line| line.contains("ERROR")).count();
     assert!(errors <= 4, "{errors} errors in the log:\n{}", node.log());
@@ -166,23 +167,23 @@ fn a_full_disk_rejects_only_writes_until_space_is_freed() {
     disk.enlarge(160);
     eventually_equals("writes succeed again", &Reply::ok(), || client.run("SET other v"));
     assert_eq!(client.run("INCR counter"), Reply::Integer(8));
-    let rejected = write_until_full(&mut client, rejected);
-    assert_values(&mut client, 0..rejected);
+    let first_rejected = write_until_full(&mut client, first_rejected);
+    assert_values(&mut client, 0..first_rejected);
 }
 
 /// Compacting the remaining data needs space too, and little is free.
 #[test]
 fn deleting_keys_frees_disk_space() {
     let Some((_dir, _node, _disk, mut client)) = start_on_small_disk(160) else { return };
-    let rejected = write_until_full(&mut client, 0);
-    for number in 10..rejected {
+    let first_rejected = write_until_full(&mut client, 0);
+    for number in 10..first_rejected {
         assert_eq!(client.run(&format!("DEL {}", key(number))), Reply::Integer(1));
     }
     eventually_equals("deletions free disk space", &Reply::ok(), || set(&mut client, 10));
     assert_values(&mut client, 0..11);
-    let rejected = write_until_full(&mut client, rejected);
+    let first_rejected = write_until_full(&mut client, first_rejected);
     assert_eq!(client.run("FLUSHALL"), Reply::ok());
-    eventually_equals("a flush frees disk space", &Reply::ok(), || set(&mut client, rejected));
+    eventually_equals("a flush frees disk space", &Reply::ok(), || set(&mut client, first_rejected));
     assert_eq!(client.run("DBSIZE"), Reply::Integer(1));
 }
 
@@ -201,7 +202,7 @@ fn other_nodes_accept_the_writes_of_a_node_with_a_full_disk() {
     });
     let Some(disk) = disk.into_inner() else { return };
     let mut clients = cluster.clients();
-    let health = |client: &mut Client| {
+    let count_full_nodes = |client: &mut Client| {
         let nodes = client.run("GYRE STATUS").field("nodes").cloned().unwrap().array();
         nodes.iter().filter(|node| node.field("health") == Some(&Reply::bulk("full"))).count()
     };
@@ -209,20 +210,20 @@ fn other_nodes_accept_the_writes_of_a_node_with_a_full_disk() {
     let keys = 1_500;
     for number in 0..keys {
         assert_eq!(set(&mut clients[number % 3], number), Reply::ok(), "{number}");
-        assert_eq!(clients[(number + 1) % 3].run("INCR counter"), count(number + 1));
+        assert_eq!(clients[(number + 1) % 3].run("INCR counter"), integer_reply(number + 1));
     }
     for client in &mut clients {
-        eventually_equals("the full disk is reported", &1, || health(client));
+        eventually_equals("the full disk is reported", &1, || count_full_nodes(client));
         assert_values(client, (0..keys).step_by(7));
-        assert_eq!(client.run("DBSIZE"), count(keys + 1));
+        assert_eq!(client.run("DBSIZE"), integer_reply(keys + 1));
     }
     disk.enlarge(1_000);
-    eventually_equals("the disk has free space", &0, || health(&mut clients[0]));
+    eventually_equals("the disk has free space", &0, || count_full_nodes(&mut clients[0]));
     // The node receives the writes that it missed, and can then serve all keys alone.
-    let status = "GYRE HINTS";
+    let hints_command = "GYRE HINTS";
     for client in &mut clients[..2] {
         eventually("hints are replayed", || {
-            let targets = client.run(status).field("targets").cloned().unwrap().array();
+            let targets = client.run(hints_command).field("targets").cloned().unwrap().array();
             if targets.is_empty() { Ok(()) } else { Err(targets) }
         });
     }

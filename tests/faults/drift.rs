@@ -9,13 +9,13 @@ use crate::support::{Cluster, Reply};
 use crate::verify::diverged_keys;
 
 const KEYS: usize = 200_000;
-const CHANGED: usize = 100_000;
-const DELETED: usize = 10_000;
-const PIPELINE: usize = 1_000;
+const UPDATED_KEYS: usize = 100_000;
+const DELETED_KEYS: usize = 10_000;
+const KEYS_PER_PIPELINE: usize = 1_000;
 /// The repair rate in records per second. The default is a tenth of this, and would take ten times as long.
-const RATE: &str = "20000";
+const REPAIR_RATE: &str = "20000";
 /// A timeout that is sufficient even on a busy machine.
-const TIME_MAX: Duration = Duration::from_secs(300);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn key(number: usize) -> String {
     format!("drift:{number}")
@@ -24,7 +24,7 @@ fn key(number: usize) -> String {
 fn send(cluster: &Cluster, lines: impl Iterator<Item = String>) {
     let mut client = cluster.client(0);
     let lines: Vec<String> = lines.collect();
-    for chunk in lines.chunks(PIPELINE) {
+    for chunk in lines.chunks(KEYS_PER_PIPELINE) {
         let replies = client.pipeline(chunk);
         let failed = replies.iter().find(|reply| !matches!(reply, Reply::Simple(_) | Reply::Integer(1)));
         assert_eq!(failed, None);
@@ -35,77 +35,81 @@ fn status(cluster: &Cluster, node: usize) -> Reply {
     cluster.client(node).run("GYRE REPAIR STATUS")
 }
 
-fn number(reply: &Reply, name: &str) -> i64 {
+fn integer_field(reply: &Reply, name: &str) -> i64 {
     reply.field(name).cloned().map_or(0, Reply::integer)
 }
 
 /// The bytes and rows that anti-entropy on `nodes` has sent since they started.
 fn repair_traffic(cluster: &Cluster, nodes: &[usize]) -> (i64, i64) {
-    let sum = |name: &str| nodes.iter().map(|&node| number(&status(cluster, node), name)).sum();
+    let sum = |name: &str| nodes.iter().map(|&node| integer_field(&status(cluster, node), name)).sum();
     (sum("bytes-sent"), sum("rows-sent"))
 }
 
 /// Whether anti-entropy is idle on all nodes, and no slot is marked for repair.
-fn is_done(cluster: &Cluster) -> bool {
+fn is_anti_entropy_idle(cluster: &Cluster) -> bool {
     (0..cluster.nodes.len()).all(|node| {
         let status = status(cluster, node);
         let peers = status.field("peers").cloned().map(Reply::array).unwrap_or_default();
         let is_idle = |peer: &Reply| peer.field("state") == Some(&Reply::bulk("idle"));
-        number(&status, "marked-slots") == 0 && peers.len() == 2 && peers.iter().all(is_idle)
+        integer_field(&status, "marked-slots") == 0 && peers.len() == 2 && peers.iter().all(is_idle)
     })
 }
 
-fn wait_done(cluster: &Cluster) -> Duration {
+fn wait_for_anti_entropy(cluster: &Cluster) -> Duration {
     let started = Instant::now();
     // Nodes look for slots that are marked for repair only every few seconds, so anti-entropy must stay idle
     // for longer than that.
     let mut done_since: Option<Instant> = None;
     while done_since.is_none_or(|since| since.elapsed() < Duration::from_secs(7)) {
-        assert!(started.elapsed() < TIME_MAX, "anti-entropy has not finished: {:?}", status(cluster, 0));
+        assert!(
+            started.elapsed() < REPAIR_TIMEOUT,
+            "anti-entropy has not finished: {:?}",
+            status(cluster, 0)
+        );
         thread::sleep(Duration::from_millis(100));
-        done_since = is_done(cluster).then(|| done_since.unwrap_or_else(Instant::now));
+        done_since = is_anti_entropy_idle(cluster).then(|| done_since.unwrap_or_else(Instant::now));
     }
     done_since.map_or(Duration::ZERO, |since| since - started)
 }
 
 #[test]
 fn anti_entropy_alone_repairs_a_node_that_missed_110_000_writes() {
-    let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-rate", RATE]);
+    let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-rate", REPAIR_RATE]);
     send(&cluster, (0..KEYS).map(|n| format!("SET {} before-{n}", key(n))));
     // Let in-flight writes arrive. No replica has missed a write yet.
-    wait_done(&cluster);
+    wait_for_anti_entropy(&cluster);
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
-    let changed = (0..CHANGED).map(|n| format!("SET {} after-{n}", key(n * 17 % KEYS)));
-    let deleted = (0..DELETED).map(|n| format!("DEL {}", key((CHANGED + n) * 17 % KEYS)));
-    send(&cluster, changed.chain(deleted));
+    let updated = (0..UPDATED_KEYS).map(|n| format!("SET {} after-{n}", key(n * 17 % KEYS)));
+    let deleted = (0..DELETED_KEYS).map(|n| format!("DEL {}", key((UPDATED_KEYS + n) * 17 % KEYS)));
+    send(&cluster, updated.chain(deleted));
     for node in [0, 1] {
-        assert_eq!(number(&cluster.client(node).run("GYRE HINTS"), "stored"), 0, "hints are disabled");
+        assert_eq!(integer_field(&cluster.client(node).run("GYRE HINTS"), "stored"), 0, "hints are disabled");
     }
     let before = repair_traffic(&cluster, &[0, 1]);
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
-    let elapsed = wait_done(&cluster);
+    let elapsed = wait_for_anti_entropy(&cluster);
     let after = repair_traffic(&cluster, &[0, 1, 2]);
     let (bytes, rows) = (after.0 - before.0, after.1 - before.1);
     // Inspect each replica directly, which does not trigger read repair.
     let keys: Vec<String> = (0..KEYS).map(key).collect();
     let differing = diverged_keys(&mut cluster.client(1), &keys);
     assert!(differing.is_empty(), "{} keys differ, such as {}", differing.len(), differing[0]);
-    let mut returned = cluster.client(2);
-    assert_eq!(returned.run("CONSISTENCY ONE"), Reply::ok());
-    for n in (0..CHANGED).step_by(97) {
-        assert_eq!(returned.run(&format!("GET {}", key(n * 17 % KEYS))), Reply::bulk(&format!("after-{n}")));
+    let mut restarted = cluster.client(2);
+    assert_eq!(restarted.run("CONSISTENCY ONE"), Reply::ok());
+    for n in (0..UPDATED_KEYS).step_by(97) {
+        assert_eq!(restarted.run(&format!("GET {}", key(n * 17 % KEYS))), Reply::bulk(&format!("after-{n}")));
     }
-    for n in (0..DELETED).step_by(31) {
-        assert_eq!(returned.run(&format!("GET {}", key((CHANGED + n) * 17 % KEYS))), Reply::Null);
+    for n in (0..DELETED_KEYS).step_by(31) {
+        assert_eq!(restarted.run(&format!("GET {}", key((UPDATED_KEYS + n) * 17 % KEYS))), Reply::Null);
     }
     // Bypass output capture: these numbers are the result of the run.
     let _ = writeln!(
         io::stderr(),
-        "\n{CHANGED} of {KEYS} keys were updated and {DELETED} deleted while a node was down, without hints; replicas converged \
-         {:.1} s after its restart (at {RATE} records/s), {rows} rows and {bytes} bytes sent by all nodes\n",
+        "\n{UPDATED_KEYS} of {KEYS} keys were updated and {DELETED_KEYS} deleted while a node was down, without hints; replicas converged \
+         {:.1} s after its restart (at {REPAIR_RATE} records/s), {rows} rows and {bytes} bytes sent by all nodes\n",
         elapsed.as_secs_f64()
     );
-    assert!(rows <= i64::try_from((CHANGED + DELETED) * 11 / 10 + 100).unwrap(), "{rows} rows");
+    assert!(rows <= i64::try_from((UPDATED_KEYS + DELETED_KEYS) * 11 / 10 + 100).unwrap(), "{rows} rows");
 }

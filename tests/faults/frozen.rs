@@ -4,8 +4,8 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::load::{self, Group, Level, LoadKind};
-use crate::processes::{FLAGS, addresses};
+use crate::load::{self, ClientGroup, Level, LoadKind};
+use crate::processes::{PRODUCTION_TIMEOUTS, addresses};
 use crate::report::verify_and_report;
 use crate::support::{Client, Cluster, Reply};
 
@@ -13,36 +13,37 @@ use crate::support::{Client, Cluster, Reply};
 /// busy machine.
 pub(crate) const DETECTION_TIME_MAX: Duration = Duration::from_millis(1_800);
 /// How long the node stays frozen: too short for gossip to mark it down.
-const FROZEN_FOR: Duration = Duration::from_secs(8);
+const FREEZE_DURATION: Duration = Duration::from_secs(8);
 /// The number of operations that each group completes between two steps of a scenario.
 const OPERATIONS_PER_STEP: u64 = 60;
 
 #[test]
 fn a_frozen_node_delays_clients_of_other_nodes_by_about_a_second() {
-    let mut cluster = Cluster::start_with(3, FLAGS);
+    let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     let others = [addresses(&cluster)[0], addresses(&cluster)[2]];
     let group =
-        |kind| Group { side: "", level: Level::SloppyQuorum, kind, nodes: others.to_vec(), clients: 4 };
+        |kind| ClientGroup { side: "", level: Level::SloppyQuorum, kind, nodes: others.to_vec(), clients: 4 };
     let groups = [LoadKind::Registers, LoadKind::Counters, LoadKind::ReadModifyWrites].map(group);
-    let mut served = Instant::now()..Instant::now();
+    let mut failure_free_period = Instant::now()..Instant::now();
     let groups = load::run(&groups, |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
         let frozen_at = Instant::now();
         cluster.nodes[1].freeze();
-        thread::sleep(FROZEN_FOR);
-        served = frozen_at + DETECTION_TIME_MAX..Instant::now();
+        thread::sleep(FREEZE_DURATION);
+        failure_free_period = frozen_at + DETECTION_TIME_MAX..Instant::now();
         cluster.nodes[1].thaw();
         cluster.wait_until_ready();
         progress.wait_for(OPERATIONS_PER_STEP);
     });
-    verify_and_report("SIGSTOP, other nodes' clients", &mut cluster, groups).assert_low_latency(&served);
+    verify_and_report("SIGSTOP, other nodes' clients", &mut cluster, groups)
+        .assert_low_latency(&failure_free_period);
 }
 
 /// No request has been sent since the node froze. Failure detection must not depend on the first command
 /// failing.
 #[test]
 fn a_node_that_froze_while_idle_causes_no_failed_command() {
-    let cluster = Cluster::start_with(3, FLAGS);
+    let cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     cluster.nodes[1].freeze();
     thread::sleep(DETECTION_TIME_MAX);
     for node in [0, 2] {

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::load::Group;
+use crate::load::ClientGroup;
 
 /// The shortest gap between two successful operations that counts as unavailability.
-const UNAVAILABLE_MIN: Duration = Duration::from_millis(100);
+const UNAVAILABLE_GAP_MIN: Duration = Duration::from_millis(100);
 
 /// A key that a single client writes, with increasing numbers.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ pub(crate) struct Counter {
 }
 
 impl Counter {
-    fn add(&mut self, other: Counter) {
+    fn merge(&mut self, other: Counter) {
         self.acknowledged += other.acknowledged;
         self.attempted += other.attempted;
     }
@@ -52,7 +52,7 @@ impl Counter {
 pub(crate) fn all_counters(groups: &[GroupLedger]) -> BTreeMap<String, Counter> {
     let mut sums: BTreeMap<String, Counter> = BTreeMap::new();
     for (key, counter) in groups.iter().flat_map(|group| &group.ledger.counters) {
-        sums.entry(key.clone()).or_default().add(*counter);
+        sums.entry(key.clone()).or_default().merge(*counter);
     }
     sums
 }
@@ -79,12 +79,12 @@ pub(crate) struct Ledger {
     /// Operations that failed on every retry and on every node.
     pub(crate) abandoned: u64,
     /// Reads that returned less than a value previously acknowledged to the same client.
-    pub(crate) stale: u64,
+    pub(crate) stale_reads: u64,
     /// Replies that no fault explains.
-    pub(crate) unexpected: Vec<String>,
-    pub(crate) successes: Vec<Instant>,
+    pub(crate) unexpected_replies: Vec<String>,
+    pub(crate) succeeded_at: Vec<Instant>,
     /// The highest latency of an operation, including retries on other nodes.
-    pub(crate) slowest: Duration,
+    pub(crate) latency_max: Duration,
     /// The longest time that a node took to reply, with a result or an error.
     pub(crate) longest_attempt: Duration,
     /// When attempts failed.
@@ -93,7 +93,7 @@ pub(crate) struct Ledger {
 
 /// The ledger of all clients of one group.
 pub(crate) struct GroupLedger {
-    pub(crate) group: Group,
+    pub(crate) group: ClientGroup,
     pub(crate) ledger: Ledger,
     pub(crate) started: Instant,
     pub(crate) ended: Instant,
@@ -107,37 +107,37 @@ impl Ledger {
             acknowledged: 0,
             failures: Failures::default(),
             abandoned: 0,
-            stale: 0,
-            unexpected: Vec::new(),
-            successes: Vec::new(),
-            slowest: Duration::ZERO,
+            stale_reads: 0,
+            unexpected_replies: Vec::new(),
+            succeeded_at: Vec::new(),
+            latency_max: Duration::ZERO,
             longest_attempt: Duration::ZERO,
             failed_at: Vec::new(),
         }
     }
 
-    pub(crate) fn succeeded(&mut self, started: Instant) {
+    pub(crate) fn record_success(&mut self, started: Instant) {
         let now = Instant::now();
         self.acknowledged += 1;
-        self.successes.push(now);
-        self.slowest = self.slowest.max(now - started);
+        self.succeeded_at.push(now);
+        self.latency_max = self.latency_max.max(now - started);
     }
 
     /// Merges in the ledger of another client of the group.
-    pub(crate) fn add(&mut self, other: Ledger) {
+    pub(crate) fn merge(&mut self, other: Ledger) {
         self.registers.extend(other.registers);
         for (key, counter) in other.counters {
-            self.counters.entry(key).or_default().add(counter);
+            self.counters.entry(key).or_default().merge(counter);
         }
         self.acknowledged += other.acknowledged;
         self.failures.unavailable += other.failures.unavailable;
         self.failures.timeout += other.failures.timeout;
         self.failures.connection += other.failures.connection;
         self.abandoned += other.abandoned;
-        self.stale += other.stale;
-        self.unexpected.extend(other.unexpected);
-        self.successes.extend(other.successes);
-        self.slowest = self.slowest.max(other.slowest);
+        self.stale_reads += other.stale_reads;
+        self.unexpected_replies.extend(other.unexpected_replies);
+        self.succeeded_at.extend(other.succeeded_at);
+        self.latency_max = self.latency_max.max(other.latency_max);
         self.longest_attempt = self.longest_attempt.max(other.longest_attempt);
         self.failed_at.extend(other.failed_at);
     }
@@ -145,12 +145,12 @@ impl Ledger {
 
 impl GroupLedger {
     /// The lengths of the gaps in which no operation of the group succeeded, in chronological order.
-    pub(crate) fn unavailable(&self) -> Vec<Duration> {
-        let mut times = self.ledger.successes.clone();
+    pub(crate) fn unavailable_periods(&self) -> Vec<Duration> {
+        let mut times = self.ledger.succeeded_at.clone();
         times.push(self.started);
         times.push(self.ended);
         times.sort_unstable();
-        times.windows(2).map(|pair| pair[1] - pair[0]).filter(|gap| *gap >= UNAVAILABLE_MIN).collect()
+        times.windows(2).map(|pair| pair[1] - pair[0]).filter(|gap| *gap >= UNAVAILABLE_GAP_MIN).collect()
     }
 }
 
@@ -169,9 +169,9 @@ mod tests {
         let started = Instant::now();
         let at = |ms| started + Duration::from_millis(ms);
         let mut ledger = Ledger::new();
-        ledger.successes = vec![at(350), at(300), at(900)];
-        let group = Group::for_levels(&[Level::One], &[]).remove(0);
+        ledger.succeeded_at = vec![at(350), at(300), at(900)];
+        let group = ClientGroup::for_levels(&[Level::One], &[]).remove(0);
         let group = GroupLedger { group, ledger, started, ended: at(1_000) };
-        assert_eq!(group.unavailable(), [300, 550, 100].map(Duration::from_millis));
+        assert_eq!(group.unavailable_periods(), [300, 550, 100].map(Duration::from_millis));
     }
 }

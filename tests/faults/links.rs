@@ -6,34 +6,34 @@ use std::time::Duration;
 
 use crate::load;
 use crate::network::Network;
-use crate::processes::{FLAGS, both_levels};
+use crate::processes::{PRODUCTION_TIMEOUTS, groups_at_one_and_quorum};
 use crate::report::verify_and_report;
 use crate::switch::LinkCondition;
 
 /// Partition durations: one shorter and one longer than the timeout after which peers close a silent
 /// connection.
-const SHORT: Duration = Duration::from_secs(5);
-const LONG: Duration = Duration::from_secs(15);
+const SHORT_PARTITION: Duration = Duration::from_secs(5);
+const LONG_PARTITION: Duration = Duration::from_secs(15);
 /// The number of operations that each group completes between two steps of a scenario.
 const OPERATIONS_PER_STEP: u64 = 60;
 /// Runs three nodes under load, injects a network fault, and heals it after `time`.
-fn run_partition(scenario: &str, time: Duration, inject: impl FnOnce(&Network)) {
+fn run_partition(scenario: &str, duration: Duration, inject: impl FnOnce(&Network)) {
     let Some(network) = Network::start(3) else { return };
-    let mut cluster = network.cluster(FLAGS);
-    let groups = load::run(&both_levels(&cluster), |progress| {
+    let mut cluster = network.cluster(PRODUCTION_TIMEOUTS);
+    let groups = load::run(&groups_at_one_and_quorum(&cluster), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
         inject(&network);
-        thread::sleep(time);
+        thread::sleep(duration);
         network.heal();
         cluster.wait_until_ready();
         progress.wait_for(OPERATIONS_PER_STEP);
     });
-    verify_and_report(&format!("{scenario} for {} s", time.as_secs()), &mut cluster, groups);
+    verify_and_report(&format!("{scenario} for {} s", duration.as_secs()), &mut cluster, groups);
 }
 
 #[test]
 fn isolating_a_node_loses_no_acknowledged_write() {
-    run_partition("one of three nodes isolated", LONG, |network| network.cut(&[2], &[0, 1]));
+    run_partition("one of three nodes isolated", LONG_PARTITION, |network| network.cut(&[2], &[0, 1]));
 }
 
 #[test]
@@ -46,12 +46,14 @@ fn isolating_a_node_for_60_s_loses_no_acknowledged_write() {
 
 #[test]
 fn dropping_inbound_packets_of_a_node_loses_no_acknowledged_write() {
-    run_partition("inbound packets of one node dropped", SHORT, |network| network.cut_one_way(&[0, 1], &[2]));
+    run_partition("inbound packets of one node dropped", SHORT_PARTITION, |network| {
+        network.cut_one_way(&[0, 1], &[2]);
+    });
 }
 
 #[test]
 fn dropping_outbound_packets_of_a_node_loses_no_acknowledged_write() {
-    run_partition("outbound packets of one node dropped", SHORT, |network| {
+    run_partition("outbound packets of one node dropped", SHORT_PARTITION, |network| {
         network.cut_one_way(&[2], &[0, 1]);
     });
 }
@@ -59,8 +61,8 @@ fn dropping_outbound_packets_of_a_node_loses_no_acknowledged_write() {
 /// Applies `condition` between all nodes until every group has completed `operations` operations.
 fn run_degraded(scenario: &str, condition: LinkCondition, operations: u64) {
     let Some(network) = Network::start(3) else { return };
-    let mut cluster = network.cluster(FLAGS);
-    let groups = load::run(&both_levels(&cluster), |progress| {
+    let mut cluster = network.cluster(PRODUCTION_TIMEOUTS);
+    let groups = load::run(&groups_at_one_and_quorum(&cluster), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
         network.set_all(condition);
         progress.wait_for(operations);

@@ -16,7 +16,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
 const OPERATION_TIME_MAX: Duration = Duration::from_secs(10);
 /// The pause between two operations of a client, so that CPU overload on a two-core machine does not become
 /// the fault.
-const PACE: Duration = Duration::from_millis(5);
+const THINK_TIME: Duration = Duration::from_millis(5);
 /// The delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The number of registers that a client writes round-robin.
@@ -28,7 +28,7 @@ const COUNTERS: usize = 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Level {
     One,
-    Quorum,
+    StrictQuorum,
     SloppyQuorum,
 }
 
@@ -36,7 +36,7 @@ impl Level {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Level::One => "ONE",
-            Level::Quorum => "QUORUM STRICT",
+            Level::StrictQuorum => "QUORUM STRICT",
             Level::SloppyQuorum => "QUORUM SLOPPY",
         }
     }
@@ -68,7 +68,7 @@ impl LoadKind {
 
 /// Clients with the same consistency level, workload and nodes.
 #[derive(Clone, Debug)]
-pub(crate) struct Group {
+pub(crate) struct ClientGroup {
     /// The clients' side of a partition, if several groups have the same level and workload.
     pub(crate) side: &'static str,
     pub(crate) level: Level,
@@ -78,28 +78,29 @@ pub(crate) struct Group {
     pub(crate) clients: usize,
 }
 
-impl Group {
+impl ClientGroup {
     /// Creates a register group and a counter group for each of `levels`, each with one client per node.
-    pub(crate) fn for_levels(levels: &[Level], nodes: &[SocketAddr]) -> Vec<Group> {
-        let of = |level, kind| Group { side: "", level, kind, clients: nodes.len(), nodes: nodes.to_vec() };
+    pub(crate) fn for_levels(levels: &[Level], nodes: &[SocketAddr]) -> Vec<ClientGroup> {
+        let group =
+            |level, kind| ClientGroup { side: "", level, kind, clients: nodes.len(), nodes: nodes.to_vec() };
         levels
             .iter()
-            .flat_map(|level| [of(*level, LoadKind::Registers), of(*level, LoadKind::Counters)])
+            .flat_map(|level| [group(*level, LoadKind::Registers), group(*level, LoadKind::Counters)])
             .collect()
     }
 
     /// Labels the group with `side`, to distinguish it from others with the same level and workload.
-    pub(crate) fn on(self, side: &'static str) -> Group {
-        Group { side, ..self }
+    pub(crate) fn with_side(self, side: &'static str) -> ClientGroup {
+        ClientGroup { side, ..self }
     }
 
     /// The group's unique name, which also prefixes its register keys.
     pub(crate) fn name(&self) -> String {
-        format!("{} {}", self.common_name(), self.side).trim().replace(' ', "-")
+        format!("{} {}", self.counter_key_prefix(), self.side).trim().replace(' ', "-")
     }
 
     /// The prefix of the group's counter keys. Groups on different sides increment the same counters.
-    fn common_name(&self) -> String {
+    fn counter_key_prefix(&self) -> String {
         format!("{} {}", self.level.name(), self.kind.name()).replace([' ', ','], "-").to_lowercase()
     }
 }
@@ -114,51 +115,51 @@ pub(crate) struct Progress {
 impl Progress {
     /// Waits until every group has had `count` more operations acknowledged.
     pub(crate) fn wait_for(&self, count: u64) {
-        let now = || self.acknowledged.iter().map(|group| group.load(Ordering::Relaxed));
-        let before: Vec<u64> = now().collect();
+        let current = || self.acknowledged.iter().map(|group| group.load(Ordering::Relaxed));
+        let before: Vec<u64> = current().collect();
         eventually(&format!("every group has {count} more operations acknowledged"), || {
-            let more: Vec<u64> = now().zip(&before).map(|(now, before)| now - before).collect();
+            let more: Vec<u64> = current().zip(&before).map(|(current, before)| current - before).collect();
             if more.iter().all(|more| *more >= count) { Ok(()) } else { Err(more) }
         });
     }
 }
 
 /// Stops the load when fault injection returns or panics.
-struct StopAtEnd<'a>(&'a Progress);
+struct StopOnDrop<'a>(&'a Progress);
 
-impl Drop for StopAtEnd<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.stop.store(true, Ordering::Relaxed);
     }
 }
 
 /// Runs the clients of `groups` while `fault` runs. Returns the ledger of each group.
-pub(crate) fn run(groups: &[Group], fault: impl FnOnce(&Progress)) -> Vec<GroupLedger> {
+pub(crate) fn run(groups: &[ClientGroup], inject_faults: impl FnOnce(&Progress)) -> Vec<GroupLedger> {
     let progress = Progress {
         acknowledged: groups.iter().map(|_| AtomicU64::new(0)).collect(),
         stop: AtomicBool::new(false),
     };
     let started = Instant::now();
     let ledgers = thread::scope(|scope| {
-        let stop = StopAtEnd(&progress);
+        let stop = StopOnDrop(&progress);
         let clients = groups.iter().enumerate().flat_map(|(index, group)| {
             let progress = &progress;
-            (0..group.clients).map(move |number| LoadClient::new(index, group, number, progress))
+            (0..group.clients).map(move |client_index| LoadClient::new(index, group, client_index, progress))
         });
         let threads: Vec<_> =
-            clients.map(|client| scope.spawn(move || (client.index, client.run()))).collect();
-        fault(&progress);
+            clients.map(|client| scope.spawn(move || (client.group_index, client.run()))).collect();
+        inject_faults(&progress);
         drop(stop);
         threads.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
     });
     let ended = Instant::now();
-    let of_group = |(index, group): (usize, &Group)| {
+    let group_ledger = |(index, group): (usize, &ClientGroup)| {
         let mut ledger = Ledger::new();
-        let own = ledgers.iter().filter(|(of, _)| *of == index);
-        own.for_each(|(_, client)| ledger.add(client.clone()));
+        let client_ledgers = ledgers.iter().filter(|(group_index, _)| *group_index == index);
+        client_ledgers.for_each(|(_, client)| ledger.merge(client.clone()));
         GroupLedger { group: group.clone(), ledger, started, ended }
     };
-    groups.iter().enumerate().map(of_group).collect()
+    groups.iter().enumerate().map(group_ledger).collect()
 }
 
 /// How one attempt ended.
@@ -170,20 +171,20 @@ enum Attempt {
     TimedOut,
     /// The connection failed or no reply arrived. If the request was `sent`, its outcome is unknown, and a
     /// frozen node may still execute it.
-    Lost {
+    NoReply {
         sent: bool,
     },
 }
 
 struct LoadClient<'a> {
     /// The index of the client's group.
-    index: usize,
-    group: &'a Group,
+    group_index: usize,
+    group: &'a ClientGroup,
     /// The client's index within the group.
-    number: usize,
+    client_index: usize,
     progress: &'a Progress,
     /// The current node, as an index into the group's nodes.
-    at: usize,
+    node_index: usize,
     connection: Option<Client>,
     /// The registers that are not retired.
     registers: Vec<Register>,
@@ -192,13 +193,18 @@ struct LoadClient<'a> {
 }
 
 impl<'a> LoadClient<'a> {
-    fn new(index: usize, group: &'a Group, number: usize, progress: &'a Progress) -> LoadClient<'a> {
+    fn new(
+        group_index: usize,
+        group: &'a ClientGroup,
+        client_index: usize,
+        progress: &'a Progress,
+    ) -> LoadClient<'a> {
         let mut client = LoadClient {
-            index,
+            group_index,
             group,
-            number,
+            client_index,
             progress,
-            at: number % group.nodes.len(),
+            node_index: client_index % group.nodes.len(),
             connection: None,
             registers: Vec::new(),
             registers_created: 0,
@@ -210,7 +216,7 @@ impl<'a> LoadClient<'a> {
 
     fn new_register(&mut self) -> Register {
         self.registers_created += 1;
-        Register::new(format!("{}:{}:{}", self.group.name(), self.number, self.registers_created))
+        Register::new(format!("{}:{}:{}", self.group.name(), self.client_index, self.registers_created))
     }
 
     /// Runs operations until the stop flag is set.
@@ -225,37 +231,37 @@ impl<'a> LoadClient<'a> {
                 LoadKind::ReadModifyWrites => self.run_rmw(step),
             }
             step += 1;
-            thread::sleep(PACE);
+            thread::sleep(THINK_TIME);
         }
         self.ledger.registers.append(&mut self.registers);
         self.ledger
     }
 
-    fn write(&mut self, slot: usize) {
-        let (key, value) = (self.registers[slot].key.clone(), self.registers[slot].attempted + 1);
+    fn write(&mut self, position: usize) {
+        let (key, value) = (self.registers[position].key.clone(), self.registers[position].attempted + 1);
         let line = format!("SET {key} {value}");
         let is_done = self.run_with_retries(&line, |client, attempt| {
-            let register = &mut client.registers[slot];
+            let register = &mut client.registers[position];
             match attempt {
                 Attempt::Done(reply) if *reply == Reply::ok() => {
                     (register.acknowledged, register.attempted) = (value, value);
                 }
                 Attempt::Done(_) => return false,
-                Attempt::Rejected | Attempt::Lost { sent: false } => {}
+                Attempt::Rejected | Attempt::NoReply { sent: false } => {}
                 Attempt::TimedOut => register.attempted = value,
-                Attempt::Lost { sent: true } => (register.attempted, register.is_retired) = (value, true),
+                Attempt::NoReply { sent: true } => (register.attempted, register.is_retired) = (value, true),
             }
             true
         });
-        if !is_done || self.registers[slot].is_retired {
+        if !is_done || self.registers[position].is_retired {
             let fresh = self.new_register();
-            let retired = std::mem::replace(&mut self.registers[slot], fresh);
+            let retired = std::mem::replace(&mut self.registers[position], fresh);
             self.ledger.registers.push(retired);
         }
     }
 
-    fn increment(&mut self, number: usize) {
-        let key = format!("{}:{number}", self.group.common_name());
+    fn increment(&mut self, counter_index: usize) {
+        let key = format!("{}:{counter_index}", self.group.counter_key_prefix());
         self.run_with_retries(&format!("INCR {key}"), |client, attempt| {
             let counter: &mut Counter = client.ledger.counters.entry(key.clone()).or_default();
             match attempt {
@@ -264,15 +270,15 @@ impl<'a> LoadClient<'a> {
                     counter.attempted += 1;
                 }
                 Attempt::Done(_) => return false,
-                Attempt::Rejected | Attempt::Lost { sent: false } => {}
-                Attempt::TimedOut | Attempt::Lost { sent: true } => counter.attempted += 1,
+                Attempt::Rejected | Attempt::NoReply { sent: false } => {}
+                Attempt::TimedOut | Attempt::NoReply { sent: true } => counter.attempted += 1,
             }
             true
         });
     }
 
     fn run_rmw(&mut self, step: usize) {
-        let key = format!("{}:{}:changed:{}", self.group.name(), self.number, step / 3 % COUNTERS);
+        let key = format!("{}:{}:changed:{}", self.group.name(), self.client_index, step / 3 % COUNTERS);
         let line = match step % 3 {
             0 => format!("SET {key} v NX"),
             1 => format!("APPEND {key} w"),
@@ -286,13 +292,13 @@ impl<'a> LoadClient<'a> {
 
     /// Reads one of the client's own registers. The client is the only writer, so it knows the lowest valid
     /// value.
-    fn read(&mut self, slot: usize) {
-        let line = format!("GET {}", self.registers[slot].key);
+    fn read(&mut self, position: usize) {
+        let line = format!("GET {}", self.registers[position].key);
         self.run_with_retries(&line, |client, attempt| {
             let Attempt::Done(reply) = attempt else { return true };
-            let Some(value) = number(reply) else { return false };
-            if !client.registers[slot].allows(value) {
-                client.ledger.stale += 1;
+            let Some(value) = parse_number(reply) else { return false };
+            if !client.registers[position].allows(value) {
+                client.ledger.stale_reads += 1;
             }
             true
         });
@@ -312,18 +318,18 @@ impl<'a> LoadClient<'a> {
             let attempt = self.attempt(line);
             self.ledger.longest_attempt = self.ledger.longest_attempt.max(sent_at.elapsed());
             if !on_attempt(self, &attempt) {
-                self.ledger.unexpected.push(format!("{line}: {}", describe(&attempt)));
+                self.ledger.unexpected_replies.push(format!("{line}: {}", describe(&attempt)));
                 return false;
             }
             match attempt {
                 Attempt::Done(_) => {
-                    self.ledger.succeeded(started);
-                    self.progress.acknowledged[self.index].fetch_add(1, Ordering::Relaxed);
+                    self.ledger.record_success(started);
+                    self.progress.acknowledged[self.group_index].fetch_add(1, Ordering::Relaxed);
                     return true;
                 }
                 Attempt::Rejected => self.ledger.failures.unavailable += 1,
                 Attempt::TimedOut => self.ledger.failures.timeout += 1,
-                Attempt::Lost { .. } => {
+                Attempt::NoReply { .. } => {
                     self.ledger.failures.connection += 1;
                     self.connection = None;
                 }
@@ -339,7 +345,7 @@ impl<'a> LoadClient<'a> {
     /// Fails over to the next node.
     fn fail_over(&mut self) {
         if self.group.nodes.len() > 1 {
-            self.at = (self.at + 1) % self.group.nodes.len();
+            self.node_index = (self.node_index + 1) % self.group.nodes.len();
             self.connection = None;
         }
     }
@@ -348,18 +354,19 @@ impl<'a> LoadClient<'a> {
         if self.connection.is_none() {
             self.connection = self.connect();
         }
-        let Some(connection) = self.connection.as_mut() else { return Attempt::Lost { sent: false } };
+        let Some(connection) = self.connection.as_mut() else { return Attempt::NoReply { sent: false } };
         match connection.try_run(line) {
             Ok(Reply::Error(text)) if text.starts_with("UNAVAILABLE ") => Attempt::Rejected,
             Ok(Reply::Error(text)) if text.starts_with("TIMEOUT ") => Attempt::TimedOut,
             Ok(reply) => Attempt::Done(reply),
-            Err(_) => Attempt::Lost { sent: true },
+            Err(_) => Attempt::NoReply { sent: true },
         }
     }
 
     /// Connects to the current node and sets the group's consistency level.
     fn connect(&self) -> Option<Client> {
-        let mut client = Client::connect_with_timeout(self.group.nodes[self.at], REPLY_TIMEOUT).ok()?;
+        let mut client =
+            Client::connect_with_timeout(self.group.nodes[self.node_index], REPLY_TIMEOUT).ok()?;
         let reply = client.try_run(&format!("CONSISTENCY {}", self.group.level.name())).ok()?;
         assert_eq!(reply, Reply::ok(), "CONSISTENCY must succeed");
         Some(client)
@@ -367,11 +374,11 @@ impl<'a> LoadClient<'a> {
 }
 
 /// The number in a GET or INCR reply; 0 for a missing key.
-pub(crate) fn number(reply: &Reply) -> Option<u64> {
+pub(crate) fn parse_number(reply: &Reply) -> Option<u64> {
     match reply {
         Reply::Null => Some(0),
         Reply::Bulk(bytes) => std::str::from_utf8(bytes).ok()?.parse().ok(),
-        Reply::Integer(number) => u64::try_from(*number).ok(),
+        Reply::Integer(value) => u64::try_from(*value).ok(),
         _ => None,
     }
 }
@@ -381,6 +388,6 @@ fn describe(attempt: &Attempt) -> String {
         Attempt::Done(reply) => format!("{reply:?}"),
         Attempt::Rejected => "rejected".into(),
         Attempt::TimedOut => "timed out".into(),
-        Attempt::Lost { .. } => "no reply".into(),
+        Attempt::NoReply { .. } => "no reply".into(),
     }
 }

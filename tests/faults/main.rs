@@ -32,7 +32,7 @@ mod network;
 mod processes;
 mod report;
 mod rng;
-mod serial;
+mod single_key;
 mod sloppy;
 mod storm;
 #[path = "../support/mod.rs"]

@@ -15,9 +15,9 @@ use crate::support::{Cluster, Node};
 use crate::switch::{LinkCondition, Switch, tun_device};
 
 /// The last byte of the test process's address.
-const CLIENTS: u8 = 254;
+const CLIENT_HOST_BYTE: u8 = 254;
 /// A namespace and its device are named `gy<process>-<network>-<host>`, in at most 15 bytes.
-const PREFIX: &str = "gy";
+const NAME_PREFIX: &str = "gy";
 
 /// One namespace per node, and the switch that connects them.
 pub(crate) struct Network {
@@ -54,14 +54,14 @@ impl Network {
         let process = std::process::id();
         // A concurrent test run most likely gets a different subnet.
         let subnet = (process as u8).wrapping_mul(17).wrapping_add(number);
-        let name = |host: usize| format!("{PREFIX}{process}-{number}-{host}");
+        let name = |host: usize| format!("{NAME_PREFIX}{process}-{number}-{host}");
         let device =
             |name: &str| tun_device(name).map_err(|error| format!("cannot create a TUN device: {error}"));
         let mut guard = NamespaceGuard::default();
         let mut devices = Vec::new();
         for host in 0..nodes {
             let name = &name(host);
-            guard.namespace(name)?;
+            guard.create(name)?;
             devices.push(device(name)?);
             ip(&["link", "set", name, "netns", name])?;
             let address = format!("{}/24", address(subnet, host_byte(host)));
@@ -71,12 +71,12 @@ impl Network {
         }
         let own_device = name(nodes);
         devices.push(device(&own_device)?);
-        let own_address = format!("{}/24", address(subnet, CLIENTS));
+        let own_address = format!("{}/24", address(subnet, CLIENT_HOST_BYTE));
         ip(&["address", "add", &own_address, "dev", &own_device])?;
         ip(&["link", "set", &own_device, "up"])?;
         let switch = Switch::start(devices, move |[.., third, last]| match last {
             _ if third != subnet => None,
-            CLIENTS => Some(nodes),
+            CLIENT_HOST_BYTE => Some(nodes),
             last => usize::from(last).checked_sub(1).filter(|host| *host < nodes),
         });
         Ok(Network { subnet, namespaces: std::mem::take(&mut guard.0), own_device, switch })
@@ -84,10 +84,10 @@ impl Network {
 
     /// Starts a cluster with one node in each namespace, all with `flags`, and waits for it to bootstrap.
     pub(crate) fn cluster(&self, flags: &[&str]) -> Cluster {
-        let needed = ["--cluster-secret", "between namespaces", "--protected-mode", "no"];
+        let required_flags = ["--cluster-secret", "between namespaces", "--protected-mode", "no"];
         Cluster::start_with_builder(
             self.namespaces.len(),
-            &[&needed, flags].concat(),
+            &[&required_flags, flags].concat(),
             |index, dir: &Path, name: &str| {
                 Node::in_namespace(&self.namespaces[index], address(self.subnet, host_byte(index)), dir, name)
             },
@@ -95,10 +95,10 @@ impl Network {
     }
 
     /// Applies `condition` to packets from the nodes in `from` to the nodes in `to`.
-    pub(crate) fn set(&self, from: &[usize], to: &[usize], condition: LinkCondition) {
+    pub(crate) fn set_condition(&self, from: &[usize], to: &[usize], condition: LinkCondition) {
         for from in from {
             for to in to.iter().filter(|to| *to != from) {
-                self.switch.set(*from, *to, condition);
+                self.switch.set_condition(*from, *to, condition);
             }
         }
     }
@@ -111,13 +111,13 @@ impl Network {
 
     /// Drops all packets from the nodes in `from` to the nodes in `to`.
     pub(crate) fn cut_one_way(&self, from: &[usize], to: &[usize]) {
-        self.set(from, to, LinkCondition { cut: true, ..LinkCondition::default() });
+        self.set_condition(from, to, LinkCondition { cut: true, ..LinkCondition::default() });
     }
 
     /// Applies `condition` between every pair of nodes.
     pub(crate) fn set_all(&self, condition: LinkCondition) {
         let nodes: Vec<usize> = (0..self.namespaces.len()).collect();
-        self.set(&nodes, &nodes, condition);
+        self.set_condition(&nodes, &nodes, condition);
     }
 
     /// Removes all network faults.
@@ -145,7 +145,7 @@ impl Drop for Network {
 struct NamespaceGuard(Vec<String>);
 
 impl NamespaceGuard {
-    fn namespace(&mut self, name: &str) -> Result<(), String> {
+    fn create(&mut self, name: &str) -> Result<(), String> {
         ip(&["netns", "add", name])?;
         self.0.push(name.to_string());
         Ok(())
@@ -188,7 +188,7 @@ fn remove_leftovers() {
     let Ok(list) = ip(&["netns", "list"]) else { return };
     let names = list.lines().filter_map(|line| line.split_whitespace().next());
     for name in names {
-        let process = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next());
+        let process = name.strip_prefix(NAME_PREFIX).and_then(|rest| rest.split('-').next());
         let is_ours =
             process.is_some_and(|id| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_digit()));
         if is_ours && process.is_some_and(|id| fs::metadata(format!("/proc/{id}")).is_err()) {

@@ -4,12 +4,13 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;
 
-use crate::load::{self, Group, Level};
+use crate::load::{self, ClientGroup, Level};
 use crate::report::{Report, verify_and_report};
 use crate::support::{Cluster, Node, Reply};
 
 /// Production timeouts, instead of the longer ones that tests use on a busy machine.
-pub(crate) const FLAGS: &[&str] = &["--request-timeout-ms", "5000", "--stall-timeout-ms", "800"];
+pub(crate) const PRODUCTION_TIMEOUTS: &[&str] =
+    &["--request-timeout-ms", "5000", "--stall-timeout-ms", "800"];
 /// The number of operations that each group completes between two steps of a scenario, so that there is load
 /// before, during and after a fault.
 const OPERATIONS_PER_STEP: u64 = 60;
@@ -19,14 +20,14 @@ pub(crate) fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 }
 
 /// Clients at ONE and clients at QUORUM, through all nodes.
-pub(crate) fn both_levels(cluster: &Cluster) -> Vec<Group> {
-    Group::for_levels(&[Level::One, Level::Quorum], &addresses(cluster))
+pub(crate) fn groups_at_one_and_quorum(cluster: &Cluster) -> Vec<ClientGroup> {
+    ClientGroup::for_levels(&[Level::One, Level::StrictQuorum], &addresses(cluster))
 }
 
 /// Kills and restarts one node after another under load, `rounds` times.
 fn kill_in_a_loop(rounds: usize) {
-    let mut cluster = Cluster::start_with(3, FLAGS);
-    let groups = load::run(&both_levels(&cluster), |progress| {
+    let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
+    let groups = load::run(&groups_at_one_and_quorum(&cluster), |progress| {
         for round in 0..rounds {
             let victim = round % cluster.nodes.len();
             progress.wait_for(OPERATIONS_PER_STEP);
@@ -52,35 +53,35 @@ fn no_acknowledged_write_is_lost_when_nodes_are_killed_forty_times() {
 }
 
 /// Freezes a node for `time` under load.
-fn freeze(time: Duration) {
-    let mut cluster = Cluster::start_with(3, FLAGS);
-    let groups = load::run(&both_levels(&cluster), |progress| {
+fn freeze_under_load(duration: Duration) {
+    let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
+    let groups = load::run(&groups_at_one_and_quorum(&cluster), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
         cluster.nodes[1].freeze();
-        thread::sleep(time);
+        thread::sleep(duration);
         cluster.nodes[1].thaw();
         cluster.wait_until_ready();
         progress.wait_for(OPERATIONS_PER_STEP);
     });
-    verify_and_report(&format!("SIGSTOP for {} s", time.as_secs()), &mut cluster, groups);
+    verify_and_report(&format!("SIGSTOP for {} s", duration.as_secs()), &mut cluster, groups);
 }
 
 #[test]
 fn freezing_a_node_for_5_s_loses_no_acknowledged_write() {
-    freeze(Duration::from_secs(5));
+    freeze_under_load(Duration::from_secs(5));
 }
 
 #[test]
 #[ignore = "long: make nightly"]
 fn freezing_a_node_for_60_s_loses_no_acknowledged_write() {
-    freeze(Duration::from_secs(60));
+    freeze_under_load(Duration::from_secs(60));
 }
 
 /// Gracefully restarts one node after another while clients run at `levels`. Every operation must eventually
 /// succeed.
 pub(crate) fn rolling_restart(levels: &[Level]) -> Report {
-    let mut cluster = Cluster::start_with(3, FLAGS);
-    let groups = load::run(&Group::for_levels(levels, &addresses(&cluster)), |progress| {
+    let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
+    let groups = load::run(&ClientGroup::for_levels(levels, &addresses(&cluster)), |progress| {
         for node in 0..cluster.nodes.len() {
             progress.wait_for(OPERATIONS_PER_STEP);
             assert!(cluster.nodes[node].terminate().success());
@@ -97,12 +98,12 @@ pub(crate) fn rolling_restart(levels: &[Level]) -> Report {
 
 #[test]
 fn a_rolling_restart_loses_no_write_and_keeps_one_and_quorum_available() {
-    rolling_restart(&[Level::One, Level::Quorum]);
+    rolling_restart(&[Level::One, Level::StrictQuorum]);
 }
 
 #[test]
 fn a_restarted_node_accepts_its_first_command() {
-    let mut cluster = Cluster::start_with(3, FLAGS);
+    let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     for index in 0..6 {
         let node = &mut cluster.nodes[index % 3];
         assert!(node.terminate().success());

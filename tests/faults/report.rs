@@ -33,12 +33,12 @@ impl Report {
 
     /// Asserts that no reply, including errors, took much longer than a second, and that no attempt failed
     /// during `served`.
-    pub(crate) fn assert_low_latency(&self, served: &Range<Instant>) {
+    pub(crate) fn assert_low_latency(&self, failure_free_period: &Range<Instant>) {
         for (group, _) in &self.groups {
             let (name, ledger) = (group.group.name(), &group.ledger);
             let longest = ledger.longest_attempt;
             assert!(longest < REPLY_TIME_MAX, "{name}: a reply took {longest:?}");
-            let failed = ledger.failed_at.iter().filter(|at| served.contains(*at)).count();
+            let failed = ledger.failed_at.iter().filter(|at| failure_free_period.contains(*at)).count();
             assert_eq!(failed, 0, "{name}: operations failed after the fault should have been detected");
         }
     }
@@ -64,25 +64,26 @@ pub(crate) fn verify_and_report(scenario: &str, cluster: &mut Cluster, groups: V
             (group, verdict)
         })
         .collect();
-    let rows: Vec<String> = groups.iter().map(|(group, verdict)| row(scenario, group, verdict)).collect();
+    let rows: Vec<String> =
+        groups.iter().map(|(group, verdict)| table_row(scenario, group, verdict)).collect();
     // Bypass output capture: these numbers are the result of the run.
     let _ = writeln!(io::stderr(), "\n{HEADER}\n{}\n", rows.join("\n"));
     for (group, verdict) in &groups {
         let (name, ledger) = (group.group.name(), &group.ledger);
         assert!(verdict.lost.is_empty(), "{name}: lost {:#?}", verdict.lost);
-        assert!(ledger.unexpected.is_empty(), "{name}: {:#?}", ledger.unexpected);
+        assert!(ledger.unexpected_replies.is_empty(), "{name}: {:#?}", ledger.unexpected_replies);
         // Stale reads are allowed at ONE, and with sloppy quorums on both sides of a network partition.
         assert!(
-            ledger.stale == 0 || group.group.level != Level::Quorum,
+            ledger.stale_reads == 0 || group.group.level != Level::StrictQuorum,
             "{name}: {} stale reads",
-            ledger.stale
+            ledger.stale_reads
         );
         assert!(ledger.acknowledged > 0, "{name}: no operation was acknowledged");
     }
     Report { groups }
 }
 
-fn row(scenario: &str, group: &GroupLedger, verdict: &Verdict) -> String {
+fn table_row(scenario: &str, group: &GroupLedger, verdict: &Verdict) -> String {
     let ledger = &group.ledger;
     let failures = &ledger.failures;
     let side = group.group.side;
@@ -99,8 +100,8 @@ fn row(scenario: &str, group: &GroupLedger, verdict: &Verdict) -> String {
         verdict.keys.to_string(),
         verdict.diverged.to_string(),
         verdict.lost.len().to_string(),
-        periods(&group.unavailable()),
-        ledger.slowest.as_millis().to_string(),
+        periods(&group.unavailable_periods()),
+        ledger.latency_max.as_millis().to_string(),
     ];
     format!("| {} |", cells.join(" | "))
 }
@@ -124,9 +125,10 @@ mod tests {
 
     #[test]
     fn short_lists_of_periods_are_printed_and_long_ones_summarized() {
-        let of = |count: u64| (1..=count).map(|n| Duration::from_millis(n * 100)).collect::<Vec<_>>();
-        assert_eq!(periods(&of(0)), "-");
-        assert_eq!(periods(&of(3)), "100, 200, 300");
-        assert_eq!(periods(&of(5)), "5 times, longest 500, total 1500");
+        let sample_periods =
+            |count: u64| (1..=count).map(|n| Duration::from_millis(n * 100)).collect::<Vec<_>>();
+        assert_eq!(periods(&sample_periods(0)), "-");
+        assert_eq!(periods(&sample_periods(3)), "100, 200, 300");
+        assert_eq!(periods(&sample_periods(5)), "5 times, longest 500, total 1500");
     }
 }

@@ -1,6 +1,6 @@
 //! A seeded pseudorandom generator for fault schedules and workloads.
 
-use crate::switch::scramble;
+use crate::switch::splitmix64;
 
 /// The same seed produces the same sequence on every platform.
 pub(crate) struct Rng {
@@ -16,7 +16,7 @@ impl Rng {
     /// A number in `0..bound`.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.draws += 1;
-        scramble(self.seed ^ (self.draws << 32)) % bound
+        splitmix64(self.seed ^ (self.draws << 32)) % bound
     }
 
     /// An index into a slice of `length` items.

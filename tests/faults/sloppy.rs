@@ -5,9 +5,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::frozen::DETECTION_TIME_MAX;
-use crate::load::{self, Group, Level, LoadKind};
+use crate::load::{self, ClientGroup, Level, LoadKind};
 use crate::network::Network;
-use crate::processes::{FLAGS, rolling_restart};
+use crate::processes::{PRODUCTION_TIMEOUTS, rolling_restart};
 use crate::report::verify_and_report;
 use crate::verify::pending_hints;
 
@@ -41,21 +41,21 @@ fn a_rolling_restart_fails_no_operation_if_clients_switch_nodes() {
 fn both_sides_of_a_partition_serve_and_their_hints_drain_after_it() {
     const SIDES: [(&str, &[usize]); 2] = [("side of two", &[0, 1]), ("side of three", &[2, 3, 4])];
     let Some(network) = Network::start(5) else { return };
-    let mut cluster = network.cluster(FLAGS);
+    let mut cluster = network.cluster(PRODUCTION_TIMEOUTS);
     thread::sleep(STARTUP_TIME);
     let groups = SIDES.iter().flat_map(|(side, nodes)| {
         let nodes: Vec<SocketAddr> = nodes.iter().map(|node| cluster.nodes[*node].address()).collect();
-        Group::for_levels(&[Level::SloppyQuorum], &nodes).into_iter().map(|group| group.on(side))
+        ClientGroup::for_levels(&[Level::SloppyQuorum], &nodes).into_iter().map(|group| group.with_side(side))
     });
-    let groups: Vec<Group> = groups.collect();
-    let mut served = Instant::now()..Instant::now();
+    let groups: Vec<ClientGroup> = groups.collect();
+    let mut failure_free_period = Instant::now()..Instant::now();
     let groups = load::run(&groups, |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
         let cut_at = Instant::now();
         network.cut(SIDES[0].1, SIDES[1].1);
         progress.wait_for(OPERATIONS_DURING_PARTITION);
         thread::sleep(PARTITION_TIME_MIN.saturating_sub(cut_at.elapsed()));
-        served = cut_at + DETECTION_TIME_MAX..Instant::now();
+        failure_free_period = cut_at + DETECTION_TIME_MAX..Instant::now();
         assert!(pending_hints(&cluster) > 0, "fallbacks must hold hints");
         network.heal();
         cluster.wait_until_ready();
@@ -63,5 +63,5 @@ fn both_sides_of_a_partition_serve_and_their_hints_drain_after_it() {
     });
     let report = verify_and_report("partition into two and three nodes", &mut cluster, groups);
     report.assert_no_stale_replicas();
-    report.assert_low_latency(&served);
+    report.assert_low_latency(&failure_free_period);
 }

@@ -4,9 +4,9 @@
 use std::thread;
 use std::time::Duration;
 
-use crate::load::{self, Group, Level};
+use crate::load::{self, ClientGroup, Level};
 use crate::network::Network;
-use crate::processes::{FLAGS, addresses};
+use crate::processes::{PRODUCTION_TIMEOUTS, addresses};
 use crate::report::verify_and_report;
 use crate::rng::Rng;
 use crate::support::Cluster;
@@ -39,8 +39,8 @@ fn inject(fault: Fault, node: usize, cluster: &mut Cluster, network: &Network) {
         Fault::DropOutbound => network.cut_one_way(&[node], &others),
         Fault::Lossy => {
             let lossy = LinkCondition { loss_per_mille: 200, ..LinkCondition::default() };
-            network.set(&[node], &others, lossy);
-            network.set(&others, &[node], lossy);
+            network.set_condition(&[node], &others, lossy);
+            network.set_condition(&others, &[node], lossy);
         }
     }
 }
@@ -54,10 +54,13 @@ fn revert(fault: Fault, node: usize, cluster: &mut Cluster) {
     }
 }
 
-fn storm(seed: u64, rounds: usize) {
+fn run_combined_faults(seed: u64, rounds: usize) {
     let Some(network) = Network::start(NODES) else { return };
-    let mut cluster = network.cluster(FLAGS);
-    let groups = Group::for_levels(&[Level::One, Level::Quorum, Level::SloppyQuorum], &addresses(&cluster));
+    let mut cluster = network.cluster(PRODUCTION_TIMEOUTS);
+    let groups = ClientGroup::for_levels(
+        &[Level::One, Level::StrictQuorum, Level::SloppyQuorum],
+        &addresses(&cluster),
+    );
     let mut rng = Rng::new(seed);
     let groups = load::run(&groups, |progress| {
         for round in 0..rounds {
@@ -89,13 +92,13 @@ fn storm(seed: u64, rounds: usize) {
 
 #[test]
 fn combined_faults_lose_no_acknowledged_write() {
-    storm(1, 8);
+    run_combined_faults(1, 8);
 }
 
 #[test]
 #[ignore = "long: make nightly"]
 fn long_runs_of_combined_faults_lose_no_acknowledged_write() {
     for seed in 2..6 {
-        storm(seed, 25);
+        run_combined_faults(seed, 25);
     }
 }

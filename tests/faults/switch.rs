@@ -35,27 +35,27 @@ pub(crate) struct LinkCondition {
 }
 
 /// A delayed packet in flight.
-struct Delayed {
+struct DelayedPacket {
     due: Instant,
     /// The arrival sequence number, which orders packets that are due at the same time.
-    number: u64,
+    sequence: u64,
     to: usize,
     packet: Vec<u8>,
 }
 
-struct Shared {
+struct SwitchState {
     devices: Vec<File>,
     /// By sender, then receiver.
     conditions: Mutex<Vec<Vec<LinkCondition>>>,
-    delayed: Mutex<BinaryHeap<Delayed>>,
+    delayed: Mutex<BinaryHeap<DelayedPacket>>,
     has_delayed: Condvar,
-    packets: AtomicU64,
+    packets_seen: AtomicU64,
     stopping: AtomicBool,
 }
 
 /// A running switch. Hosts are numbered by the position of their device.
 pub(crate) struct Switch {
-    shared: Arc<Shared>,
+    shared: Arc<SwitchState>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -66,12 +66,12 @@ impl Switch {
         host_of: impl Fn([u8; 4]) -> Option<usize> + Clone + Send + 'static,
     ) -> Switch {
         let hosts = devices.len();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SwitchState {
             devices,
             conditions: Mutex::new(vec![vec![LinkCondition::default(); hosts]; hosts]),
             delayed: Mutex::default(),
             has_delayed: Condvar::new(),
-            packets: AtomicU64::new(0),
+            packets_seen: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
         });
         let mut threads: Vec<_> = (0..hosts)
@@ -86,7 +86,7 @@ impl Switch {
     }
 
     /// Applies `condition` to packets from `from` to `to`.
-    pub(crate) fn set(&self, from: usize, to: usize, condition: LinkCondition) {
+    pub(crate) fn set_condition(&self, from: usize, to: usize, condition: LinkCondition) {
         self.shared.conditions.lock().unwrap()[from][to] = condition;
     }
 
@@ -101,7 +101,7 @@ impl Switch {
     }
 }
 
-impl Shared {
+impl SwitchState {
     /// Forwards the packets that `host` sends, until its device is deleted.
     fn forward_from(&self, host: usize, host_of: impl Fn([u8; 4]) -> Option<usize>) {
         let mut buffer = vec![0; PACKET_BYTES_MAX];
@@ -115,8 +115,8 @@ impl Shared {
 
     fn forward(&self, from: usize, to: usize, packet: &[u8]) {
         let condition = self.conditions.lock().unwrap()[from][to];
-        let number = self.packets.fetch_add(1, Ordering::Relaxed);
-        if condition.cut || scramble(SEED ^ number) % 1_000 < condition.loss_per_mille {
+        let sequence = self.packets_seen.fetch_add(1, Ordering::Relaxed);
+        if condition.cut || splitmix64(SEED ^ sequence) % 1_000 < condition.loss_per_mille {
             return;
         }
         if condition.delay.is_zero() {
@@ -125,7 +125,7 @@ impl Shared {
         let mut delayed = self.delayed.lock().unwrap();
         if delayed.len() < DELAYED_PACKETS_MAX {
             let due = Instant::now() + condition.delay;
-            delayed.push(Delayed { due, number, to, packet: packet.to_vec() });
+            delayed.push(DelayedPacket { due, sequence, to, packet: packet.to_vec() });
             self.has_delayed.notify_one();
         }
     }
@@ -159,25 +159,25 @@ impl Shared {
 }
 
 // `BinaryHeap` is a max-heap, so the packet that is due first must compare greatest.
-impl Ord for Delayed {
-    fn cmp(&self, other: &Delayed) -> std::cmp::Ordering {
-        (other.due, other.number).cmp(&(self.due, self.number))
+impl Ord for DelayedPacket {
+    fn cmp(&self, other: &DelayedPacket) -> std::cmp::Ordering {
+        (other.due, other.sequence).cmp(&(self.due, self.sequence))
     }
 }
 
-impl PartialOrd for Delayed {
-    fn partial_cmp(&self, other: &Delayed) -> Option<std::cmp::Ordering> {
+impl PartialOrd for DelayedPacket {
+    fn partial_cmp(&self, other: &DelayedPacket) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Delayed {
-    fn eq(&self, other: &Delayed) -> bool {
-        (self.due, self.number) == (other.due, other.number)
+impl PartialEq for DelayedPacket {
+    fn eq(&self, other: &DelayedPacket) -> bool {
+        (self.due, self.sequence) == (other.due, other.sequence)
     }
 }
 
-impl Eq for Delayed {}
+impl Eq for DelayedPacket {}
 
 /// The destination of an IPv4 packet; `None` for other packets.
 fn destination(packet: &[u8]) -> Option<[u8; 4]> {
@@ -186,7 +186,7 @@ fn destination(packet: &[u8]) -> Option<[u8; 4]> {
 }
 
 /// The splitmix64 finalizer. It makes packet loss reproducible, as long as packets arrive in the same order.
-pub(crate) fn scramble(number: u64) -> u64 {
+pub(crate) fn splitmix64(number: u64) -> u64 {
     let mut x = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -228,10 +228,14 @@ mod tests {
     #[test]
     fn delayed_packets_are_delivered_in_order_of_their_due_time() {
         let now = Instant::now();
-        let packet =
-            |ms, number| Delayed { due: now + Duration::from_millis(ms), number, to: 0, packet: Vec::new() };
+        let packet = |ms, sequence| DelayedPacket {
+            due: now + Duration::from_millis(ms),
+            sequence,
+            to: 0,
+            packet: Vec::new(),
+        };
         let mut heap = BinaryHeap::from([packet(20, 1), packet(10, 3), packet(10, 2)]);
-        let order: Vec<u64> = std::iter::from_fn(|| heap.pop()).map(|packet| packet.number).collect();
+        let order: Vec<u64> = std::iter::from_fn(|| heap.pop()).map(|packet| packet.sequence).collect();
         assert_eq!(order, [2, 3, 1]);
     }
 
@@ -248,7 +252,7 @@ mod tests {
 
     #[test]
     fn the_packet_loss_rate_matches_the_configured_rate() {
-        let lost = (0..100_000).filter(|number| scramble(SEED ^ number) % 1_000 < 50).count();
+        let lost = (0..100_000).filter(|number| splitmix64(SEED ^ number) % 1_000 < 50).count();
         assert!((4_500..5_500).contains(&lost), "{lost}");
     }
 }

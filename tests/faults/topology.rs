@@ -4,8 +4,8 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::load::{self, Group, Level};
-use crate::processes::FLAGS;
+use crate::load::{self, ClientGroup, Level};
+use crate::processes::PRODUCTION_TIMEOUTS;
 use crate::report::{Report, verify_and_report};
 use crate::support::cluster::seeds;
 use crate::support::{Client, Cluster, Node, Reply, eventually_within};
@@ -19,7 +19,7 @@ const CLIENTS: usize = 3;
 const TRANSITION_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The current transition step and the number of ring owners, according to node `index`.
-fn ring(cluster: &Cluster, index: usize) -> (String, usize) {
+fn ring_state(cluster: &Cluster, index: usize) -> (String, usize) {
     let status = cluster.client(index).run("GYRE TOPOLOGY");
     let is_changing = status.field("changing") != Some(&Reply::Integer(0));
     let step = status.field("step").cloned().map(Reply::text).unwrap_or_default();
@@ -48,7 +48,7 @@ fn proposer(cluster: &Cluster) -> usize {
 
 /// Waits until node `index` reports that the transition has reached the given step.
 fn wait_for_step(cluster: &Cluster, index: usize, expected: &str) {
-    eventually_within(TRANSITION_TIMEOUT, expected, || match ring(cluster, index) {
+    eventually_within(TRANSITION_TIMEOUT, expected, || match ring_state(cluster, index) {
         (step, _) if step == expected => Ok(()),
         other => Err(other),
     });
@@ -57,7 +57,7 @@ fn wait_for_step(cluster: &Cluster, index: usize, expected: &str) {
 /// Waits until node `index` reports `owners` ring owners and no pending transition.
 fn wait_for_owners(cluster: &Cluster, index: usize, owners: usize) {
     eventually_within(TRANSITION_TIMEOUT, "the ring has the expected owners", || {
-        match ring(cluster, index) {
+        match ring_state(cluster, index) {
             (step, count) if step == "none" && count == owners => Ok(()),
             other => Err(other),
         }
@@ -65,9 +65,10 @@ fn wait_for_owners(cluster: &Cluster, index: usize, owners: usize) {
 }
 
 /// Clients at ONE and at QUORUM, all through node `index`.
-fn groups_through(cluster: &Cluster, index: usize) -> Vec<Group> {
-    let groups = Group::for_levels(&[Level::One, Level::Quorum], &[cluster.nodes[index].address()]);
-    groups.into_iter().map(|group| Group { clients: CLIENTS, ..group }).collect()
+fn groups_connected_to(cluster: &Cluster, index: usize) -> Vec<ClientGroup> {
+    let groups =
+        ClientGroup::for_levels(&[Level::One, Level::StrictQuorum], &[cluster.nodes[index].address()]);
+    groups.into_iter().map(|group| ClientGroup { clients: CLIENTS, ..group }).collect()
 }
 
 fn assert_no_failure(report: &Report) {
@@ -80,11 +81,11 @@ fn assert_no_failure(report: &Report) {
 
 #[test]
 fn scaling_from_three_to_six_nodes_and_back_fails_no_operation() {
-    let mut cluster = Cluster::start_with(3, FLAGS);
-    let groups = load::run(&groups_through(&cluster, 0), |progress| {
+    let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
+    let groups = load::run(&groups_connected_to(&cluster, 0), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
         let started = Instant::now();
-        (0..3).for_each(|_| cluster.add(FLAGS));
+        (0..3).for_each(|_| cluster.add(PRODUCTION_TIMEOUTS));
         wait_for_owners(&cluster, 0, 6);
         eprintln!("three nodes joined in {:.0?}", started.elapsed());
         progress.wait_for(OPERATIONS_PER_STEP);
@@ -107,15 +108,15 @@ fn scaling_from_three_to_six_nodes_and_back_fails_no_operation() {
 
 #[test]
 fn a_ring_transition_survives_crashes_of_the_joining_node_and_the_proposer() {
-    let mut cluster = Cluster::start_with(3, FLAGS);
+    let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     // The victims: the joining node, and the node that proposes each step and also streams data to it.
     let (joiner, proposer) = (3, proposer(&cluster));
-    let entry = usize::from(proposer == 0);
-    let groups = load::run(&groups_through(&cluster, entry), |progress| {
+    let client_node = usize::from(proposer == 0);
+    let groups = load::run(&groups_connected_to(&cluster, client_node), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
-        cluster.add(FLAGS);
-        for (step, victims) in [("fill", [joiner, proposer]), ("bridge", [joiner, proposer])] {
-            wait_for_step(&cluster, entry, step);
+        cluster.add(PRODUCTION_TIMEOUTS);
+        for (step, victims) in [("streaming", [joiner, proposer]), ("bridge", [joiner, proposer])] {
+            wait_for_step(&cluster, client_node, step);
             for victim in victims {
                 cluster.nodes[victim].kill();
                 progress.wait_for(OPERATIONS_PER_STEP);
@@ -123,7 +124,7 @@ fn a_ring_transition_survives_crashes_of_the_joining_node_and_the_proposer() {
                 cluster.nodes[victim].client_when_ready();
             }
         }
-        wait_for_owners(&cluster, entry, 4);
+        wait_for_owners(&cluster, client_node, 4);
         progress.wait_for(OPERATIONS_PER_STEP);
     });
     verify_and_report("kill -9 in each step of a join", &mut cluster, groups).assert_all_succeeded();
@@ -131,9 +132,9 @@ fn a_ring_transition_survives_crashes_of_the_joining_node_and_the_proposer() {
 
 #[test]
 fn a_dead_node_is_replaced_automatically() {
-    let flags = [FLAGS, &["--replace-after", "10"]].concat();
+    let flags = [PRODUCTION_TIMEOUTS, &["--replace-after", "10"]].concat();
     let mut cluster = Cluster::start_with(4, &flags);
-    let groups = load::run(&groups_through(&cluster, 0), |progress| {
+    let groups = load::run(&groups_connected_to(&cluster, 0), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
         cluster.nodes[2].kill();
         wait_for_owners(&cluster, 0, 3);
@@ -150,21 +151,21 @@ fn a_dead_node_is_replaced_automatically() {
 /// operator must force the recovery.
 #[test]
 fn an_operator_can_recover_the_ring_after_a_majority_loses_its_disks() {
-    let mut cluster = Cluster::start_with(3, FLAGS);
+    let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     let mut client = cluster.client(0);
     (0..500).for_each(|key| assert_eq!(client.run(&format!("SET k:{key} v")), Reply::ok()));
-    let (lost, seeds) = ([1, 2], seeds(&cluster.nodes));
-    let ids = lost.map(|node| cluster.client(node).status("node"));
-    lost.iter().for_each(|&node| cluster.nodes[node].kill());
-    for (node, id) in lost.into_iter().zip(&ids) {
+    let (lost_nodes, seeds) = ([1, 2], seeds(&cluster.nodes));
+    let ids = lost_nodes.map(|node| cluster.client(node).status("node"));
+    lost_nodes.iter().for_each(|&node| cluster.nodes[node].kill());
+    for (node, id) in lost_nodes.into_iter().zip(&ids) {
         cluster.nodes[node].lose_disk();
-        cluster.nodes[node].start(&[&["--seeds", &seeds, "--node-id", id], FLAGS].concat());
+        cluster.nodes[node].start(&[&["--seeds", &seeds, "--node-id", id], PRODUCTION_TIMEOUTS].concat());
     }
     cluster.wait_until_ready();
-    let addresses = lost.map(|node| cluster.nodes[node].address().to_string());
-    let recover =
+    let addresses = lost_nodes.map(|node| cluster.nodes[node].address().to_string());
+    let recover_args =
         [&["topology", "recover", "--without"], &addresses.each_ref().map(String::as_str)[..]].concat();
-    let output = cluster.nodes[0].run_cli(&recover);
+    let output = cluster.nodes[0].run_cli(&recover_args);
     assert!(output.status.success(), "{output:?}");
     wait_for_owners(&cluster, 0, 3);
     for client in &mut cluster.clients() {
@@ -177,20 +178,20 @@ fn an_operator_can_recover_the_ring_after_a_majority_loses_its_disks() {
 #[test]
 #[ignore = "long: make nightly"]
 fn a_node_frozen_during_a_ring_transition_serves_no_stale_read() {
-    const FROZEN: usize = 2;
-    let mut cluster = Cluster::start_with(4, FLAGS);
+    const FROZEN_NODE: usize = 2;
+    let mut cluster = Cluster::start_with(4, PRODUCTION_TIMEOUTS);
     let key = |number| format!("slept:{number}");
     let write = |cluster: &Cluster, value| {
         let mut client = cluster.client(0);
         (0..200)
             .for_each(|number| assert_eq!(client.run(&format!("SET {} {value}", key(number))), Reply::ok()));
     };
-    let groups = load::run(&groups_through(&cluster, 0), |progress| {
+    let groups = load::run(&groups_connected_to(&cluster, 0), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
         write(&cluster, "old");
-        let mut readers: Vec<Client> = (0..8).map(|_| cluster.client(FROZEN)).collect();
-        cluster.nodes[FROZEN].freeze();
-        let remove = format!("GYRE TOPOLOGY LEAVE {} DEAD", cluster.nodes[FROZEN].address());
+        let mut readers: Vec<Client> = (0..8).map(|_| cluster.client(FROZEN_NODE)).collect();
+        cluster.nodes[FROZEN_NODE].freeze();
+        let remove = format!("GYRE TOPOLOGY LEAVE {} DEAD", cluster.nodes[FROZEN_NODE].address());
         let try_remove = || match cluster.client(0).run(&remove) {
             reply if reply == Reply::ok() => Ok(()),
             other => Err(other),
@@ -198,12 +199,12 @@ fn a_node_frozen_during_a_ring_transition_serves_no_stale_read() {
         eventually_within(Duration::from_secs(60), "the frozen node is marked down and removed", try_remove);
         wait_for_owners(&cluster, 0, 3);
         write(&cluster, "new");
-        cluster.nodes[FROZEN].thaw();
+        cluster.nodes[FROZEN_NODE].thaw();
         let (mut reply_count, thawed_at) = (0, Instant::now());
         while thawed_at.elapsed() < Duration::from_secs(8) {
             let clients = readers.iter_mut().enumerate();
-            let replies = clients.filter_map(|(at, client)| {
-                client.try_run(&format!("GET {}", key(reply_count % 25 * 8 + at))).ok()
+            let replies = clients.filter_map(|(index, client)| {
+                client.try_run(&format!("GET {}", key(reply_count % 25 * 8 + index))).ok()
             });
             for reply in replies.collect::<Vec<_>>() {
                 assert_ne!(reply, Reply::bulk("old"), "after {:?}", thawed_at.elapsed());
@@ -212,10 +213,10 @@ fn a_node_frozen_during_a_ring_transition_serves_no_stale_read() {
         }
         eprintln!("the thawed node sent {reply_count} replies");
         assert!(
-            cluster.nodes[FROZEN].wait_for_exit().success(),
+            cluster.nodes[FROZEN_NODE].wait_for_exit().success(),
             "a node that has left must exit successfully"
         );
-        cluster.nodes.remove(FROZEN);
+        cluster.nodes.remove(FROZEN_NODE);
         progress.wait_for(OPERATIONS_PER_STEP);
     });
     verify_and_report("SIGSTOP of a node during a whole ring transition", &mut cluster, groups)
@@ -225,21 +226,21 @@ fn a_node_frozen_during_a_ring_transition_serves_no_stale_read() {
 #[test]
 #[ignore = "long: make nightly"]
 fn a_rack_outage_does_not_trigger_rebalancing() {
-    let flags = [FLAGS, &["--replace-after", "10"]].concat();
-    let in_racks = |index: usize, dir: &Path, name: &str| {
+    let flags = [PRODUCTION_TIMEOUTS, &["--replace-after", "10"]].concat();
+    let node_in_rack = |index: usize, dir: &Path, name: &str| {
         let mut node = Node::new(dir, name);
         node.set_environment("GYRE_RACK", ["a", "b", "c"][index % 3]);
         node
     };
-    let mut cluster = Cluster::start_with_builder(6, &flags, in_racks);
-    let groups = load::run(&groups_through(&cluster, 0), |progress| {
+    let mut cluster = Cluster::start_with_builder(6, &flags, node_in_rack);
+    let groups = load::run(&groups_connected_to(&cluster, 0), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
         let before = cluster.client(0).run("GYRE TOPOLOGY").field("epoch").cloned();
         let rack_nodes = [2, 5];
         rack_nodes.iter().for_each(|&node| cluster.nodes[node].kill());
         cluster.wait_until_marked_down(&rack_nodes);
         thread::sleep(Duration::from_secs(25));
-        assert_eq!(ring(&cluster, 0), ("none".into(), 6), "a rack outage must not remove nodes");
+        assert_eq!(ring_state(&cluster, 0), ("none".into(), 6), "a rack outage must not remove nodes");
         assert_eq!(cluster.client(0).run("GYRE TOPOLOGY").field("epoch").cloned(), before);
         rack_nodes.iter().for_each(|&node| cluster.nodes[node].restart());
         cluster.wait_until_ready();

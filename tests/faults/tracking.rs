@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::network::Network;
-use crate::processes::FLAGS;
+use crate::processes::PRODUCTION_TIMEOUTS;
 use crate::support::{Reply, eventually};
 
 /// The value of `tracking-staleness-ms`.
@@ -16,7 +16,7 @@ fn invalidation(names: Reply) -> Reply {
 #[test]
 fn an_isolated_node_invalidates_the_caches_of_its_clients() {
     let Some(network) = Network::start(3) else { return };
-    let cluster = network.cluster(FLAGS);
+    let cluster = network.cluster(PRODUCTION_TIMEOUTS);
     let (mut reader, mut writer) = (cluster.client(0), cluster.client(1));
     reader.run("HELLO 3");
     assert_eq!(reader.run("CLIENT TRACKING ON"), Reply::ok());

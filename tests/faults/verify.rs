@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use crate::ledger::{Counter, GroupLedger, Ledger};
-use crate::load::{Level, number};
+use crate::load::{Level, parse_number};
 use crate::support::{Client, Cluster, Reply, eventually};
 
 /// Commands per pipeline.
-const PIPELINE: usize = 100;
+const KEYS_PER_PIPELINE: usize = 100;
 
 /// The result of verifying one group's writes.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -37,7 +37,7 @@ pub(crate) fn verify(
     group: &GroupLedger,
     counters: &BTreeMap<String, Counter>,
 ) -> Verdict {
-    let expected = Expected::of(&group.ledger, counters);
+    let expected = ExpectedRanges::from_ledger(&group.ledger, counters);
     let keys: Vec<String> = expected.0.keys().cloned().collect();
     let mut clients = cluster.clients();
     let mut verdict = Verdict { keys: keys.len(), ..Verdict::default() };
@@ -58,24 +58,24 @@ pub(crate) fn verify(
 
 /// The number of hinted keys, summed over all nodes and targets.
 pub(crate) fn pending_hints(cluster: &Cluster) -> i64 {
-    cluster.clients().iter_mut().map(|client| keys_in(&client.run("GYRE HINTS"))).sum()
+    cluster.clients().iter_mut().map(|client| hinted_keys_in(&client.run("GYRE HINTS"))).sum()
 }
 
 /// The sum of all fields named `keys`, at any depth of `reply`.
-fn keys_in(reply: &Reply) -> i64 {
+fn hinted_keys_in(reply: &Reply) -> i64 {
     let Reply::Array(items) = reply else { return 0 };
-    let own = match reply.field("keys") {
+    let top_level_keys = match reply.field("keys") {
         Some(Reply::Integer(keys)) => *keys,
         _ => 0,
     };
-    own + items.iter().map(keys_in).sum::<i64>()
+    top_level_keys + items.iter().map(hinted_keys_in).sum::<i64>()
 }
 
 /// The minimum and maximum valid value of each key.
-struct Expected(BTreeMap<String, (u64, u64)>);
+struct ExpectedRanges(BTreeMap<String, (u64, u64)>);
 
-impl Expected {
-    fn of(ledger: &Ledger, counters: &BTreeMap<String, Counter>) -> Expected {
+impl ExpectedRanges {
+    fn from_ledger(ledger: &Ledger, counters: &BTreeMap<String, Counter>) -> ExpectedRanges {
         let registers = ledger
             .registers
             .iter()
@@ -84,7 +84,7 @@ impl Expected {
             let sum = counters.get(key).copied().unwrap_or_default();
             (key.clone(), (sum.acknowledged, sum.attempted))
         });
-        Expected(registers.chain(counters).collect())
+        ExpectedRanges(registers.chain(counters).collect())
     }
 }
 
@@ -96,11 +96,11 @@ pub(crate) fn diverged_keys(client: &mut Client, keys: &[String]) -> Vec<String>
 }
 
 /// Reads every key at `level` and records unexpected values in `verdict`.
-fn read_all(client: &mut Client, level: &str, expected: &Expected, verdict: &mut Verdict) {
+fn read_all(client: &mut Client, level: &str, expected: &ExpectedRanges, verdict: &mut Verdict) {
     assert_eq!(client.run(&format!("CONSISTENCY READ {level} STRICT")), Reply::ok());
     let replies = pipeline_with_retries(client, expected.0.keys().map(|key| format!("GET {key}")));
     for ((key, (min, max)), reply) in expected.0.iter().zip(replies) {
-        if number(&reply).is_none_or(|value| !(min..=max).contains(&&value)) {
+        if parse_number(&reply).is_none_or(|value| !(min..=max).contains(&&value)) {
             verdict.lost.push(format!("{key} read at {level} is {reply:?}, not {min} to {max}"));
         }
     }
@@ -110,7 +110,7 @@ fn read_all(client: &mut Client, level: &str, expected: &Expected, verdict: &mut
 fn pipeline_with_retries(client: &mut Client, lines: impl Iterator<Item = String>) -> Vec<Reply> {
     let lines: Vec<String> = lines.collect();
     let mut replies: Vec<Reply> = Vec::new();
-    for lines in lines.chunks(PIPELINE) {
+    for lines in lines.chunks(KEYS_PER_PIPELINE) {
         replies.extend(eventually("all reads are served", || {
             let replies = client.pipeline(lines);
             let error = replies.iter().find(|reply| !reply.error().is_empty());
@@ -123,13 +123,13 @@ fn pipeline_with_retries(client: &mut Client, lines: impl Iterator<Item = String
 mod tests {
     use super::*;
     use crate::ledger::all_counters;
-    use crate::load::{self, Group};
-    use crate::processes::{FLAGS, addresses};
+    use crate::load::{self, ClientGroup};
+    use crate::processes::{PRODUCTION_TIMEOUTS, addresses};
 
     #[test]
     fn a_lost_write_and_an_extra_increment_are_detected() {
-        let cluster = Cluster::start_with(3, FLAGS);
-        let groups = Group::for_levels(&[Level::Quorum], &addresses(&cluster));
+        let cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
+        let groups = ClientGroup::for_levels(&[Level::StrictQuorum], &addresses(&cluster));
         let groups = load::run(&groups, |progress| progress.wait_for(20));
         let mut client = cluster.client(1);
         let written = groups[0].ledger.registers.iter().find(|register| register.acknowledged > 0).unwrap();

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use super::{Client, Reply};
 
-const PAGE: &str = include_str!("../../docs/siblings.md");
+const DOCUMENT: &str = include_str!("../../docs/siblings.md");
 /// The wall clock time between commands. Writes on two sides within the same millisecond have no time order,
 /// and the example states which write is newer.
 const COMMAND_GAP: Duration = Duration::from_millis(5);
@@ -15,7 +15,7 @@ const COMMAND_GAP: Duration = Duration::from_millis(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     /// Any node, while there is no partition.
-    Client,
+    Any,
     /// A node on one side of the network partition.
     Left,
     /// A node on the other side.
@@ -41,7 +41,7 @@ pub(crate) trait CartCluster {
 /// depends on clocks.
 pub(crate) fn run_cart_example(cluster: &mut impl CartCluster) {
     let mut contexts: HashMap<String, String> = HashMap::new();
-    let mut commands = 0;
+    let mut commands_run = 0;
     for step in steps() {
         let (side, command) = match step.line {
             Line::NetworkEvent(event) => {
@@ -53,16 +53,16 @@ pub(crate) fn run_cart_example(cluster: &mut impl CartCluster) {
         let args: Vec<String> =
             command.iter().map(|arg| contexts.get(arg).cloned().unwrap_or_else(|| arg.clone())).collect();
         let arguments: Vec<&[u8]> = args.iter().map(String::as_bytes).collect();
-        wait_for_clock();
+        wait_for_clock_to_advance();
         let reply = cluster.client(side).call(&arguments);
-        check(&command.join(" "), reply, &step.reply, &mut contexts);
-        commands += 1;
+        check_reply(&command.join(" "), reply, &step.reply, &mut contexts);
+        commands_run += 1;
     }
-    assert!(commands > 8, "the example was not found in docs/siblings.md");
+    assert!(commands_run > 8, "the example was not found in docs/siblings.md");
 }
 
 /// Waits until the wall clock, which all local nodes share, has advanced.
-fn wait_for_clock() {
+fn wait_for_clock_to_advance() {
     let started = SystemTime::now();
     while started.elapsed().is_ok_and(|elapsed| elapsed < COMMAND_GAP) {
         thread::sleep(Duration::from_millis(1));
@@ -80,7 +80,7 @@ struct Step {
 }
 
 fn steps() -> Vec<Step> {
-    let block = PAGE
+    let block = DOCUMENT
         .split("```text\n")
         .nth(1)
         .and_then(|rest| rest.split("```").next())
@@ -90,7 +90,7 @@ fn steps() -> Vec<Step> {
         let args = |text: &str| text.split_whitespace().map(|arg| arg.replace("\"\"", "")).collect();
         let command = |side, text: &str| Line::Command(side, args(text));
         let parsed = match line.split_once('>') {
-            Some(("client", text)) => command(Side::Client, text),
+            Some(("client", text)) => command(Side::Any, text),
             Some(("left", text)) => command(Side::Left, text),
             Some(("right", text)) => command(Side::Right, text),
             _ if line == "(the network breaks)" => Line::NetworkEvent(NetworkEvent::Partition),
@@ -105,7 +105,7 @@ fn steps() -> Vec<Step> {
     steps
 }
 
-fn check(command: &str, reply: Reply, expected: &[String], contexts: &mut HashMap<String, String>) {
+fn check_reply(command: &str, reply: Reply, expected: &[String], contexts: &mut HashMap<String, String>) {
     let Some(name) = expected.first().and_then(|line| line.strip_prefix("context ")) else {
         let text = match reply {
             Reply::Integer(number) => number.to_string(),

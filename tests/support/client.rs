@@ -151,13 +151,15 @@ impl Client {
     }
 
     /// Reads until the server closes the connection.
-    pub(crate) fn rest(mut self) -> io::Result<Vec<u8>> {
-        let mut rest = Vec::new();
+    pub(crate) fn read_until_close(mut self) -> io::Result<Vec<u8>> {
+        let mut received = Vec::new();
         // A client that keeps sending after an error may receive a reset. Return the data that arrived before
         // it.
-        match self.stream.read_to_end(&mut rest) {
-            Ok(_) => Ok(rest),
-            Err(error) if error.kind() == io::ErrorKind::ConnectionReset && !rest.is_empty() => Ok(rest),
+        match self.stream.read_to_end(&mut received) {
+            Ok(_) => Ok(received),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionReset && !received.is_empty() => {
+                Ok(received)
+            }
             Err(error) => Err(error),
         }
     }

@@ -10,7 +10,7 @@ use super::{Client, Node, eventually, eventually_equals};
 /// A bootstrapped cluster.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
-    added: usize,
+    nodes_added: usize,
     // Declared after the nodes, so that it is dropped after them.
     dir: TempDir,
 }
@@ -40,15 +40,15 @@ impl Cluster {
         for node in &mut nodes {
             node.start(&[&["--seeds", &seeds], flags].concat());
         }
-        let mut cluster = Cluster { nodes, added: 0, dir };
+        let mut cluster = Cluster { nodes, nodes_added: 0, dir };
         cluster.wait_until_ready();
         cluster
     }
 
     /// Starts one more node, which joins automatically.
     pub(crate) fn add(&mut self, flags: &[&str]) {
-        self.added += 1;
-        let mut node = Node::new(self.dir.path(), &format!("added{}", self.added));
+        self.nodes_added += 1;
+        let mut node = Node::new(self.dir.path(), &format!("added{}", self.nodes_added));
         node.start(&[&["--seeds", &seeds(&self.nodes)], flags].concat());
         self.nodes.push(node);
     }

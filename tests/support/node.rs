@@ -19,7 +19,7 @@ pub(crate) struct Node {
     pub(crate) peer_port: u16,
     /// The network namespace to run in, or `None` for that of the test process.
     namespace: Option<String>,
-    home: PathBuf,
+    data_dir: PathBuf,
     flags: Vec<String>,
     /// Additional environment variables.
     environment: Vec<(String, String)>,
@@ -32,23 +32,28 @@ impl Node {
     /// Creates a stopped node on loopback, with its directory under `dir`.
     pub(crate) fn new(dir: &Path, name: &str) -> Node {
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), ports::free());
-        Node::at(address, ports::free(), None, dir.join(name))
+        Node::with_address(address, ports::free(), None, dir.join(name))
     }
 
     /// Creates a stopped node in the network namespace `namespace`, with the address `host` and the default
     /// ports.
     pub(crate) fn in_namespace(namespace: &str, host: IpAddr, dir: &Path, name: &str) -> Node {
-        Node::at(SocketAddr::new(host, 6379), 16379, Some(namespace.to_string()), dir.join(name))
+        Node::with_address(SocketAddr::new(host, 6379), 16379, Some(namespace.to_string()), dir.join(name))
     }
 
-    fn at(address: SocketAddr, peer_port: u16, namespace: Option<String>, home: PathBuf) -> Node {
+    fn with_address(
+        address: SocketAddr,
+        peer_port: u16,
+        namespace: Option<String>,
+        data_dir: PathBuf,
+    ) -> Node {
         let (host, port) = (address.ip(), address.port());
         Node {
             host,
             port,
             peer_port,
             namespace,
-            home,
+            data_dir,
             flags: Vec::new(),
             environment: Vec::new(),
             open_files_limits: None,
@@ -60,10 +65,10 @@ impl Node {
     pub(crate) fn start(&mut self, flags: &[&str]) {
         assert!(self.child.is_none(), "the node is already running");
         self.flags = flags.iter().map(ToString::to_string).collect();
-        fs::create_dir_all(&self.home).unwrap();
+        fs::create_dir_all(&self.data_dir).unwrap();
         let log = File::options().create(true).append(true).open(self.log_path()).unwrap();
-        let mut command = self.program();
-        command.arg("server").arg("--dir").arg(&self.home);
+        let mut command = self.server_command();
+        command.arg("server").arg("--dir").arg(&self.data_dir);
         command.args(["--port", &self.port.to_string(), "--peer-port", &self.peer_port.to_string()]);
         // Two dozen servers share the machine, so use few threads, little memory and long timeouts.
         let host = self.host.to_string();
@@ -98,7 +103,7 @@ impl Node {
     }
 
     /// Sets the soft and hard limits on open files for all later starts.
-    pub(crate) fn limit_files(&mut self, soft: u32, hard: u32) {
+    pub(crate) fn limit_open_files(&mut self, soft: u32, hard: u32) {
         self.open_files_limits = Some((soft, hard));
     }
 
@@ -144,7 +149,7 @@ impl Node {
 
     /// The directory of the node's store.
     pub(crate) fn store_dir(&self) -> PathBuf {
-        self.home.join("store")
+        self.data_dir.join("store")
     }
 
     /// Sends SIGTERM and waits for the process to exit.
@@ -177,7 +182,7 @@ impl Node {
     }
 
     /// Sends SIGHUP, as when the terminal closes.
-    pub(crate) fn hang_up(&self) {
+    pub(crate) fn send_sighup(&self) {
         self.signal(Signal::HUP);
     }
 
@@ -297,7 +302,7 @@ impl Node {
 
     /// The server command, with the node's namespace and limits. The wrappers call `exec`, so the process ID
     /// is the server's.
-    fn program(&self) -> Command {
+    fn server_command(&self) -> Command {
         let program = gyre();
         let mut wrapper: Vec<String> = Vec::new();
         if let Some(namespace) = &self.namespace {
@@ -316,7 +321,7 @@ impl Node {
     }
 
     fn log_path(&self) -> PathBuf {
-        self.home.join("log")
+        self.data_dir.join("log")
     }
 
     pub(crate) fn log_tail(&self) -> String {
@@ -354,8 +359,8 @@ impl Drop for Node {
 /// The `gyre` command (`GYRE_BINARY`, or the binary built for the tests), without inherited `GYRE_*`
 /// environment variables.
 pub(crate) fn gyre() -> Command {
-    let program = std::env::var_os("GYRE_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_gyre").into());
-    let mut command = Command::new(program);
+    let server_command = std::env::var_os("GYRE_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_gyre").into());
+    let mut command = Command::new(server_command);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("GYRE_") {
             command.env_remove(name);

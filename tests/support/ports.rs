@@ -3,17 +3,17 @@
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-const FIRST: u32 = 12_000;
-const COUNT: u32 = 8_000;
+const FIRST_PORT: u32 = 12_000;
+const PORT_COUNT: u32 = 8_000;
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// A loopback port that has no listener, and that no other test in this process receives.
 pub(crate) fn free() -> u16 {
     // A concurrent test run starts at a different offset.
     let start = std::process::id().wrapping_mul(67);
-    for _ in 0..COUNT {
+    for _ in 0..PORT_COUNT {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
-        let port = u16::try_from(FIRST + start.wrapping_add(step) % COUNT).unwrap();
+        let port = u16::try_from(FIRST_PORT + start.wrapping_add(step) % PORT_COUNT).unwrap();
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return port;
         }
@@ -24,7 +24,7 @@ pub(crate) fn free() -> u16 {
 /// The first of `count` consecutive free ports whose peer ports (10000 higher) are also free.
 pub(crate) fn free_range(count: u16) -> u16 {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    for _ in 0..COUNT {
+    for _ in 0..PORT_COUNT {
         let first = free();
         if (first..first + count).all(|port| is_free(port) && is_free(port + 10_000)) {
             NEXT.fetch_add(u32::from(count), Ordering::Relaxed);

@@ -10,7 +10,7 @@ use crate::time::MonoMicros;
 use crate::topology::Member;
 
 /// How long an attempt waits for nodes outside the core, in milliseconds.
-pub(super) const OPTIONAL_TIMEOUT_MS: u64 = 1_000;
+pub(super) const OPTIONAL_NODES_TIMEOUT_MS: u64 = 1_000;
 /// How long an attempt waits for the core, in milliseconds.
 pub(super) const ATTEMPT_TIMEOUT_MS: u64 = 4_000;
 /// Minimum backoff after a failed attempt, in milliseconds. Random jitter adds up to the same amount.
@@ -22,7 +22,7 @@ const SETTLE_PERIODS_MAX: u64 = 5;
 #[derive(Debug)]
 pub(super) struct Attempt {
     ballot: BootstrapBallot,
-    since: MonoMicros,
+    started_at: MonoMicros,
     sent_at: Option<MonoMicros>,
     /// The invited nodes, and whether each has promised.
     pub(super) invited: BTreeMap<NodeId, bool>,
@@ -111,7 +111,7 @@ impl Bootstrap {
     /// Commits the current attempt if it has the required promises, or aborts it on timeout.
     pub(super) fn commit_or_abort(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
         let Some(attempt) = &self.attempt else { return };
-        let age = now.micros_since(attempt.since) / 1_000;
+        let age_ms = now.micros_since(attempt.started_at) / 1_000;
         let promised: BTreeSet<NodeId> = attempt
             .invited
             .iter()
@@ -120,10 +120,10 @@ impl Bootstrap {
             .collect();
         let me = self.options.member.id;
         // Recompute the core at commit time, since a node may have disappeared or changed its seeds.
-        let has_core = matches!(self.core(now), Ok(Some(core))
+        let has_core_promised = matches!(self.core(now), Ok(Some(core))
             if core.iter().all(|node| *node == me || promised.contains(node)));
-        let should_wait = age < OPTIONAL_TIMEOUT_MS && promised.len() < attempt.invited.len();
-        if has_core && !should_wait {
+        let should_wait = age_ms < OPTIONAL_NODES_TIMEOUT_MS && promised.len() < attempt.invited.len();
+        if has_core_promised && !should_wait {
             let members = promised.iter().filter_map(|&node| self.view.latest(node));
             let members: Vec<Member> = members.map(|status| status.member.clone()).collect();
             let topology = self.build_topology(attempt.ballot.cluster_id, members);
@@ -132,7 +132,7 @@ impl Bootstrap {
                 let message = BootstrapMessage::Topology(Box::new(topology.clone()));
                 effects.push(BootstrapEffect::Send { to, message });
             }
-        } else if age >= ATTEMPT_TIMEOUT_MS {
+        } else if age_ms >= ATTEMPT_TIMEOUT_MS {
             self.end_attempt(now);
         }
     }
@@ -146,10 +146,10 @@ impl Bootstrap {
         };
         let optional_nodes = self.optional_nodes(now, &core);
         self.track_stability(now, &core, &optional_nodes);
-        let settled_ms = |since: MonoMicros| now.micros_since(since) / 1_000;
-        let is_settled = settled_ms(self.settling.core_since) >= self.options.settle_ms
-            && (settled_ms(self.settling.optional_since) >= self.options.settle_ms
-                || settled_ms(self.settling.core_since) >= SETTLE_PERIODS_MAX * self.options.settle_ms);
+        let stable_ms = |since: MonoMicros| now.micros_since(since) / 1_000;
+        let is_settled = stable_ms(self.settling.core_since) >= self.options.settle_ms
+            && (stable_ms(self.settling.optional_since) >= self.options.settle_ms
+                || stable_ms(self.settling.core_since) >= SETTLE_PERIODS_MAX * self.options.settle_ms);
         if !self.is_proposer(&core) || !is_settled || now < self.retry_at {
             return;
         }
@@ -166,7 +166,7 @@ impl Bootstrap {
             .filter(|&&node| node != me)
             .map(|&node| (node, false))
             .collect();
-        self.attempt = Some(Attempt { ballot, since: now, sent_at: None, invited });
+        self.attempt = Some(Attempt { ballot, started_at: now, sent_at: None, invited });
         // A node whose only seed is itself needs no promises.
         self.commit_or_abort(now, effects);
     }

@@ -126,7 +126,7 @@ impl BootstrapBallot {
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<BootstrapBallot, Malformed> {
-        let (proposer, incarnation, attempt) = (node(reader)?, reader.u64()?, reader.u64()?);
+        let (proposer, incarnation, attempt) = (decode_node_id(reader)?, reader.u64()?, reader.u64()?);
         let cluster_id = reader.u128()?;
         if cluster_id == 0 {
             Err(Malformed)
@@ -199,7 +199,7 @@ impl BootstrapMessage {
             3 => BootstrapMessage::Accept { ballot: BootstrapBallot::decode(&mut reader)? },
             4 => BootstrapMessage::Busy {
                 ballot: BootstrapBallot::decode(&mut reader)?,
-                holder: node(&mut reader)?,
+                holder: decode_node_id(&mut reader)?,
             },
             5 => BootstrapMessage::Formed { cluster_id: reader.u128()? },
             6 => BootstrapMessage::Admit { member: Box::new(Member::decode(&mut reader)?) },
@@ -236,10 +236,11 @@ impl BootstrapStatus {
             replication_factor: reader.u8()?,
             aborted_attempts: reader.u64()?,
             seeds: reader.list(SEEDS_MAX, |reader| {
-                Ok(SeedView { addr: Endpoint::decode(reader)?, node: reader.option(node)? })
+                Ok(SeedView { addr: Endpoint::decode(reader)?, node: reader.option(decode_node_id)? })
             })?,
-            reachable: reader
-                .list(BOOTSTRAP_NODES_MAX, |reader| Ok((node(reader)?, Endpoint::decode(reader)?)))?,
+            reachable: reader.list(BOOTSTRAP_NODES_MAX, |reader| {
+                Ok((decode_node_id(reader)?, Endpoint::decode(reader)?))
+            })?,
         })
     }
 }
@@ -266,7 +267,7 @@ impl AdmissionError {
 
     fn decode(reader: &mut Reader<'_>) -> Result<AdmissionError, Malformed> {
         Ok(match reader.u8()? {
-            1 => AdmissionError::IdInUse { id: node(reader)? },
+            1 => AdmissionError::IdInUse { id: decode_node_id(reader)? },
             2 => AdmissionError::ClusterName {
                 cluster: reader.text(CLUSTER_NAME_BYTES_MAX)?,
                 node: reader.text(CLUSTER_NAME_BYTES_MAX)?,
@@ -289,6 +290,6 @@ impl From<TopologyError> for AdmissionError {
     }
 }
 
-fn node(reader: &mut Reader<'_>) -> Result<NodeId, Malformed> {
+fn decode_node_id(reader: &mut Reader<'_>) -> Result<NodeId, Malformed> {
     NodeId::new(reader.u64()?).ok_or(Malformed)
 }

@@ -28,7 +28,7 @@ enum SimEvent {
     Partition { pair: (usize, usize) },
     Heal { pair: (usize, usize) },
     Linked { from: usize, incarnation: u64, to: usize, is_seed: bool },
-    Arrive { from: usize, to: usize, bytes: Vec<u8> },
+    Deliver { from: usize, to: usize, bytes: Vec<u8> },
 }
 
 enum Role {
@@ -60,12 +60,12 @@ pub(super) struct World {
     partitioned: BTreeSet<(usize, usize)>,
     drop_percent: u64,
     delay_ms: u64,
-    crash_percent: u64,
+    crash_per_mille: u64,
     settle_ms: u64,
     /// Whether a process may propose even if it does not have the lowest ID in its core.
     has_competing_proposers: bool,
     /// Maximum downtime of a crashed process.
-    pause_ms: u64,
+    downtime_ms_max: u64,
     faults_until_ms: u64,
     /// If set, seed lists change across restarts, and every list includes this process.
     root: Option<usize>,
@@ -77,21 +77,21 @@ impl World {
         let count = 1 + rng.usize(..8);
         let root = (rng.u64(..100) < 40).then(|| rng.usize(..count));
         let seeds = match root {
-            Some(root) => (0..count).map(|_| list_with(&mut rng, count, root)).collect(),
+            Some(root) => (0..count).map(|_| seed_list_with(&mut rng, count, root)).collect(),
             None => seed_lists(&mut rng, count),
         };
         let drop_percent = [0, 5, 30, 60][rng.usize(..4)];
         let delay_ms = [2, 50, 400, 3_000][rng.usize(..4)];
-        let crash_percent = [0, 1, 5, 20][rng.usize(..4)];
+        let crash_per_mille = [0, 1, 5, 20][rng.usize(..4)];
         let settle_ms = [0, 100, 1_000][rng.usize(..3)];
-        let pause_ms = [20, 500, 8_000][rng.usize(..3)];
+        let downtime_ms_max = [20, 500, 8_000][rng.usize(..3)];
         let has_competing_proposers = rng.u64(..100) < 50;
         let mut world = World::with_seeds(seeds, rng);
         world.drop_percent = drop_percent;
         world.delay_ms = delay_ms;
-        world.crash_percent = crash_percent;
+        world.crash_per_mille = crash_per_mille;
         world.settle_ms = settle_ms;
-        world.pause_ms = pause_ms;
+        world.downtime_ms_max = downtime_ms_max;
         world.has_competing_proposers = has_competing_proposers;
         world.faults_until_ms = FAULTS_UNTIL_MS;
         world.root = root;
@@ -122,10 +122,10 @@ impl World {
             partitioned: BTreeSet::new(),
             drop_percent: 0,
             delay_ms: 0,
-            crash_percent: 0,
+            crash_per_mille: 0,
             settle_ms: SETTLE_MS,
             has_competing_proposers: false,
-            pause_ms: 1,
+            downtime_ms_max: 1,
             faults_until_ms: 0,
             root: None,
         }
@@ -158,10 +158,10 @@ impl World {
 
     fn plan_faults(&mut self) {
         let count = self.processes.len();
-        let spread = [1, 500, 10_000][self.rng.usize(..3)];
+        let start_window_ms = [1, 500, 10_000][self.rng.usize(..3)];
         let crashes_max = [2, 20][self.rng.usize(..2)];
         for process in 0..count {
-            let at = self.rng.u64(..spread);
+            let at = self.rng.u64(..start_window_ms);
             self.schedule(at, SimEvent::Start { process });
             // Every process is restarted after the faults stop.
             self.schedule(FAULTS_UNTIL_MS + 100, SimEvent::Start { process });
@@ -185,13 +185,13 @@ impl World {
         self.queue.push(Reverse((self.now_ms + ms, self.sequence, sim_event)));
     }
 
-    fn has_faults(&self) -> bool {
+    fn are_faults_enabled(&self) -> bool {
         self.now_ms < self.faults_until_ms
     }
 
     fn delay(&mut self) -> u64 {
-        let longest = if self.has_faults() { self.delay_ms } else { 20 };
-        1 + self.rng.u64(..longest)
+        let delay_ms_max = if self.are_faults_enabled() { self.delay_ms } else { 20 };
+        1 + self.rng.u64(..delay_ms_max)
     }
 
     fn now(&self) -> MonoMicros {
@@ -233,7 +233,7 @@ impl World {
                 if self.processes[process].incarnation == incarnation && self.is_up(process) {
                     self.schedule(TICK_MS, SimEvent::Tick { process, incarnation });
                     self.dial_seeds(process);
-                    self.feed(process, BootstrapEvent::Tick);
+                    self.step_process(process, BootstrapEvent::Tick);
                 }
             }
             SimEvent::Partition { pair } => {
@@ -246,12 +246,12 @@ impl World {
             }
             SimEvent::Linked { from, incarnation, to, is_seed } => {
                 if self.processes[from].incarnation == incarnation && self.can_reach(from, to) {
-                    self.linked(from, to, is_seed);
+                    self.on_linked(from, to, is_seed);
                 }
             }
-            SimEvent::Arrive { from, to, bytes } => {
+            SimEvent::Deliver { from, to, bytes } => {
                 if self.can_reach(to, to) {
-                    self.arrive(from, to, &bytes);
+                    self.deliver(from, to, &bytes);
                 }
             }
         }
@@ -261,11 +261,11 @@ impl World {
         if let Some(root) = self.root
             && self.rng.u64(..100) < 50
         {
-            self.processes[index].seeds = list_with(&mut self.rng, self.processes.len(), root);
+            self.processes[index].seeds = seed_list_with(&mut self.rng, self.processes.len(), root);
         }
         let (random, now, settle_ms) = (u128::from(self.rng.u64(..)) << 64, self.now(), self.settle_ms);
         // Competing proposers stop with the faults, so that the designated one can win.
-        let has_competing_proposers = self.has_competing_proposers && self.has_faults();
+        let has_competing_proposers = self.has_competing_proposers && self.are_faults_enabled();
         let process = &mut self.processes[index];
         process.incarnation += 1;
         let (incarnation, member) = (process.incarnation, member(process.id, index, process.incarnation));
@@ -296,7 +296,7 @@ impl World {
     }
 
     fn crash(&mut self, index: usize) {
-        if !self.has_faults() {
+        if !self.are_faults_enabled() {
             return;
         }
         self.processes[index].role = Role::Down;
@@ -305,21 +305,21 @@ impl World {
         }
         self.processes[index].links.clear();
         self.processes[index].resolved.clear();
-        let pause = self.rng.u64(..self.pause_ms);
-        self.schedule(pause, SimEvent::Start { process: index });
+        let downtime_ms = self.rng.u64(..self.downtime_ms_max);
+        self.schedule(downtime_ms, SimEvent::Start { process: index });
     }
 
     fn unlink(&mut self, from: usize, to: usize) {
         self.processes[from].links.remove(&to);
         if self.processes[from].resolved.remove(&to) {
-            let lost: Vec<usize> = self.seeds_at(from, to);
+            let lost: Vec<usize> = self.seed_indexes(from, to);
             for seed in lost {
-                self.feed(from, BootstrapEvent::SeedLost { seed });
+                self.step_process(from, BootstrapEvent::SeedLost { seed });
             }
         }
     }
 
-    fn seeds_at(&self, from: usize, to: usize) -> Vec<usize> {
+    fn seed_indexes(&self, from: usize, to: usize) -> Vec<usize> {
         let seeds = self.processes[from].seeds.iter().enumerate();
         seeds.filter(|&(_, &target)| target == to).map(|(seed, _)| seed).collect()
     }
@@ -334,7 +334,7 @@ impl World {
         }
     }
 
-    fn linked(&mut self, from: usize, to: usize, is_seed: bool) {
+    fn on_linked(&mut self, from: usize, to: usize, is_seed: bool) {
         if from != to {
             self.processes[to].links.insert(from);
         }
@@ -343,10 +343,10 @@ impl World {
             return;
         }
         self.processes[from].resolved.insert(to);
-        for seed in self.seeds_at(from, to) {
+        for seed in self.seed_indexes(from, to) {
             let node = self.processes[to].id;
             let is_self = from == to;
-            self.feed(
+            self.step_process(
                 from,
                 if is_self {
                     BootstrapEvent::SeedIsSelf { seed }
@@ -357,11 +357,11 @@ impl World {
         }
     }
 
-    fn arrive(&mut self, from: usize, to: usize, bytes: &[u8]) {
+    fn deliver(&mut self, from: usize, to: usize, bytes: &[u8]) {
         let message = BootstrapMessage::decode(bytes).expect("an encoded message decodes");
         let from = self.processes[from].id;
         if !matches!(self.processes[to].role, Role::Member) {
-            return self.feed(to, BootstrapEvent::Message { from, message });
+            return self.step_process(to, BootstrapEvent::Message { from, message });
         }
         let mut topology = Topology::decode(self.processes[to].topology.as_ref().unwrap()).unwrap();
         let (changed, response) = handle_fresh_node(&mut topology, from, &message);
@@ -373,7 +373,7 @@ impl World {
         }
     }
 
-    fn feed(&mut self, index: usize, event: BootstrapEvent) {
+    fn step_process(&mut self, index: usize, event: BootstrapEvent) {
         let now = self.now();
         let mut effects = Vec::new();
         if let Role::Fresh(bootstrap) = &mut self.processes[index].role {
@@ -386,7 +386,7 @@ impl World {
     fn perform(&mut self, index: usize, effects: Vec<BootstrapEffect>) {
         for effect in effects {
             let is_crash_point = !matches!(effect, BootstrapEffect::Dial { .. });
-            if is_crash_point && self.has_faults() && self.rng.u64(..1_000) < self.crash_percent {
+            if is_crash_point && self.are_faults_enabled() && self.rng.u64(..1_000) < self.crash_per_mille {
                 return self.crash(index);
             }
             match effect {
@@ -422,14 +422,14 @@ impl World {
         let Some(to) = self.index_of(to) else { panic!("a message to an unknown node") };
         assert_ne!(from, to, "a node must not send to itself");
         let is_cut = !self.processes[from].links.contains(&to);
-        if is_cut || (self.has_faults() && self.rng.u64(..100) < self.drop_percent) {
+        if is_cut || (self.are_faults_enabled() && self.rng.u64(..100) < self.drop_percent) {
             return;
         }
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         for _ in 0..=u64::from(self.rng.u64(..100) < 5) {
             let delay = self.delay();
-            self.schedule(delay, SimEvent::Arrive { from, to, bytes: bytes.clone() });
+            self.schedule(delay, SimEvent::Deliver { from, to, bytes: bytes.clone() });
         }
     }
 
@@ -478,7 +478,7 @@ pub(super) fn member(id: NodeId, index: usize, incarnation: u64) -> Member {
 }
 
 /// A random seed list that includes `root`.
-fn list_with(rng: &mut Rng, count: usize, root: usize) -> Vec<usize> {
+fn seed_list_with(rng: &mut Rng, count: usize, root: usize) -> Vec<usize> {
     let mut list: Vec<usize> = (0..rng.u64(..3)).map(|_| rng.usize(..count)).collect();
     list.push(root);
     list
@@ -492,8 +492,8 @@ fn seed_lists(rng: &mut Rng, count: usize) -> Vec<Vec<usize>> {
             .map(|_| (0..rng.u64(..density + 1)).map(|_| rng.usize(..count)).collect::<Vec<usize>>())
             .collect();
         if rng.u64(..100) < 25 {
-            let common: Vec<usize> = (0..count).filter(|_| rng.u64(..100) < 50).collect();
-            lists = vec![common; count];
+            let shared_list: Vec<usize> = (0..count).filter(|_| rng.u64(..100) < 50).collect();
+            lists = vec![shared_list; count];
         }
         if (0..count).any(|root| (0..count).all(|node| leads_to(&lists, node, root))) {
             return lists;

@@ -3,7 +3,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::attempt::{ATTEMPT_TIMEOUT_MS, OPTIONAL_TIMEOUT_MS};
+use super::attempt::{ATTEMPT_TIMEOUT_MS, OPTIONAL_NODES_TIMEOUT_MS};
 use super::simulation::{SETTLE_MS, World, address, member};
 use super::*;
 
@@ -51,13 +51,19 @@ fn propose(ballot: BootstrapBallot) -> BootstrapEvent {
     BootstrapEvent::Message { from: ballot.proposer, message }
 }
 
-fn status(id: u64, incarnation: u64, seq: u64, ended: u64, seeds: &[(usize, u64)]) -> BootstrapMessage {
+fn status(
+    id: u64,
+    incarnation: u64,
+    seq: u64,
+    aborted_attempts: u64,
+    seeds: &[(usize, u64)],
+) -> BootstrapMessage {
     let view = |&(seed, node): &(usize, u64)| SeedView { addr: address(seed), node: NodeId::new(node) };
     BootstrapMessage::Status(Box::new(BootstrapStatus {
         member: member(NodeId(id), usize::try_from(id).unwrap(), incarnation),
         seq,
         replication_factor: 3,
-        aborted_attempts: ended,
+        aborted_attempts,
         seeds: seeds.iter().map(view).collect(),
         reachable: vec![(NodeId(3), address(3))],
     }))
@@ -81,14 +87,14 @@ fn a_node_without_seeds_forms_a_single_node_cluster_immediately() {
 }
 
 #[test]
-fn a_node_whose_only_seed_is_itself_forms_after_settling() {
+fn a_node_whose_only_seed_is_itself_forms_a_cluster_after_settling() {
     let mut world = World::fault_free(&[(&[0], 0)]);
     assert_eq!(world.states_at(SETTLE_MS / 2), [None]);
     assert_eq!(world.states_at(SETTLE_MS + 500), [ACTIVE]);
 }
 
 #[test]
-fn nodes_started_together_form_one_cluster_soon() {
+fn nodes_started_together_quickly_form_one_cluster() {
     let lists: [&[&[usize]]; 5] = [
         &[&[0, 1, 2], &[0, 1, 2], &[0, 1, 2]],
         &[&[0], &[0], &[0]],
@@ -112,7 +118,7 @@ fn fifty_nodes_form_one_cluster() {
 }
 
 #[test]
-fn a_node_that_comes_later_is_admitted_as_joining() {
+fn a_node_that_starts_later_is_admitted_as_joining() {
     let mut world = World::fault_free(&[(&[0, 1], 0), (&[0, 1], 0), (&[1], 9_000), (&[2], 15_000)]);
     assert_eq!(world.states_at(8_000), [ACTIVE, ACTIVE, None, None]);
     assert_eq!(world.states_at(20_000), [ACTIVE, ACTIVE, JOINING, JOINING]);
@@ -175,7 +181,7 @@ fn a_promise_survives_a_restart_and_ends_when_the_proposer_restarts() {
 }
 
 #[test]
-fn a_proposer_yields_to_a_lower_id_and_never_to_a_higher() {
+fn a_proposer_yields_to_a_lower_id_but_not_to_a_higher_one() {
     let proposing = || {
         let (mut bootstrap, _) = start(options(5, 1, &[6]), None);
         step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(6) });
@@ -210,7 +216,7 @@ fn proposer_of_three() -> (Bootstrap, BootstrapBallot, u64) {
     step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(6) });
     step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 1, node: NodeId(7) });
     for ms in (0..=10 * SETTLE_MS).step_by(100) {
-        let effects = keep_alive(&mut bootstrap, ms);
+        let effects = deliver_statuses(&mut bootstrap, ms);
         if let Some(BootstrapMessage::Propose { ballot, .. }) = sent_messages(&effects).first() {
             assert_eq!(sent_messages(&effects).len(), 3, "the node outside the core is invited too");
             return (bootstrap, *ballot, ms);
@@ -219,7 +225,7 @@ fn proposer_of_three() -> (Bootstrap, BootstrapBallot, u64) {
     panic!("nothing proposed: {}", bootstrap.wait_reason(at(10 * SETTLE_MS)));
 }
 
-fn keep_alive(bootstrap: &mut Bootstrap, ms: u64) -> Vec<BootstrapEffect> {
+fn deliver_statuses(bootstrap: &mut Bootstrap, ms: u64) -> Vec<BootstrapEffect> {
     let others: [(u64, &[(usize, u64)]); 3] = [(6, &[(5, 5), (7, 7)]), (7, &[(5, 5)]), (8, &[(6, 6)])];
     let statuses = others.map(|(id, seeds)| message(id, status(id, 1, ms + 1, 0, seeds)));
     statuses.into_iter().flat_map(|status| step(bootstrap, ms, status)).collect()
@@ -227,38 +233,42 @@ fn keep_alive(bootstrap: &mut Bootstrap, ms: u64) -> Vec<BootstrapEffect> {
 
 #[test]
 fn a_proposer_needs_a_promise_from_every_core_node() {
-    let (mut bootstrap, ballot, since) = proposer_of_three();
+    let (mut bootstrap, ballot, proposed_at) = proposer_of_three();
     for id in [6, 8] {
-        step(&mut bootstrap, since, message(id, BootstrapMessage::Accept { ballot }));
+        step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Accept { ballot }));
     }
     step(
         &mut bootstrap,
-        since,
+        proposed_at,
         message(7, BootstrapMessage::Accept { ballot: BootstrapBallot { attempt: 9, ..ballot } }),
     );
-    let mut ended = 0;
-    for ms in (since..since + ATTEMPT_TIMEOUT_MS + 300).step_by(100) {
-        for effect in keep_alive(&mut bootstrap, ms) {
+    let mut aborted_attempts = 0;
+    for ms in (proposed_at..proposed_at + ATTEMPT_TIMEOUT_MS + 300).step_by(100) {
+        for effect in deliver_statuses(&mut bootstrap, ms) {
             if let BootstrapEffect::Send { message: BootstrapMessage::Status(status), .. } = effect {
-                ended = status.aborted_attempts;
+                aborted_attempts = status.aborted_attempts;
             }
         }
         assert!(!bootstrap.is_done());
     }
-    assert_eq!(ended, ballot.attempt, "its status reports that the attempt has ended");
-    step(&mut bootstrap, since + ATTEMPT_TIMEOUT_MS + 400, message(7, BootstrapMessage::Accept { ballot }));
+    assert_eq!(aborted_attempts, ballot.attempt, "its status reports that the attempt has ended");
+    step(
+        &mut bootstrap,
+        proposed_at + ATTEMPT_TIMEOUT_MS + 400,
+        message(7, BootstrapMessage::Accept { ballot }),
+    );
     assert!(!bootstrap.is_done(), "a late promise does not create a cluster");
 }
 
 #[test]
 fn an_unresponsive_node_outside_the_core_is_left_out() {
-    let (mut bootstrap, ballot, since) = proposer_of_three();
+    let (mut bootstrap, ballot, proposed_at) = proposer_of_three();
     for id in [6, 7] {
-        step(&mut bootstrap, since, message(id, BootstrapMessage::Accept { ballot }));
+        step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Accept { ballot }));
     }
     assert!(!bootstrap.is_done(), "the proposer waits for the node outside the core");
-    keep_alive(&mut bootstrap, since + OPTIONAL_TIMEOUT_MS - 1);
-    let effects = step(&mut bootstrap, since + OPTIONAL_TIMEOUT_MS, BootstrapEvent::Tick);
+    deliver_statuses(&mut bootstrap, proposed_at + OPTIONAL_NODES_TIMEOUT_MS - 1);
+    let effects = step(&mut bootstrap, proposed_at + OPTIONAL_NODES_TIMEOUT_MS, BootstrapEvent::Tick);
     let BootstrapEffect::Join { topology, .. } = &effects[0] else { panic!("{effects:?}") };
     assert_eq!(topology.plan.rings().routing.members(), [5, 6, 7].map(NodeId));
     assert_eq!(sent_messages(&effects).len(), 2, "the nodes that promised receive the topology");
@@ -266,14 +276,14 @@ fn an_unresponsive_node_outside_the_core_is_left_out() {
 
 #[test]
 fn a_lost_seed_blocks_the_commit_until_it_reconnects() {
-    let (mut bootstrap, ballot, since) = proposer_of_three();
-    step(&mut bootstrap, since, message(6, BootstrapMessage::Accept { ballot }));
-    step(&mut bootstrap, since, BootstrapEvent::SeedLost { seed: 1 });
+    let (mut bootstrap, ballot, proposed_at) = proposer_of_three();
+    step(&mut bootstrap, proposed_at, message(6, BootstrapMessage::Accept { ballot }));
+    step(&mut bootstrap, proposed_at, BootstrapEvent::SeedLost { seed: 1 });
     for id in [7, 8] {
-        step(&mut bootstrap, since, message(id, BootstrapMessage::Accept { ballot }));
+        step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Accept { ballot }));
     }
     assert!(!bootstrap.is_done());
-    step(&mut bootstrap, since + 1, BootstrapEvent::SeedResolved { seed: 1, node: NodeId(7) });
+    step(&mut bootstrap, proposed_at + 1, BootstrapEvent::SeedResolved { seed: 1, node: NodeId(7) });
     assert!(bootstrap.is_done());
 }
 
@@ -420,9 +430,9 @@ proptest! {
     fn random_bytes_are_rejected_or_decode_canonically(kind in 0u8..10, noise in vec(prop_oneof![Just(0u8), Just(1), any::<u8>()], 0..120)) {
         let bytes = [&[kind][..], &noise].concat();
         if let Ok(message) = BootstrapMessage::decode(&bytes) {
-            let mut again = Vec::new();
-            message.encode(&mut again);
-            prop_assert_eq!(again, bytes);
+            let mut reencoded = Vec::new();
+            message.encode(&mut reencoded);
+            prop_assert_eq!(reencoded, bytes);
         }
         prop_assert!(Promise::decode(&noise).is_err() || noise.len() > 40);
     }

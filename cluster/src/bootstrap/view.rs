@@ -5,12 +5,12 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::message::{BOOTSTRAP_NODES_MAX, BootstrapBallot, BootstrapStatus, SeedView};
-use super::{ALIVE_MS, WaitReason};
+use super::{REACHABLE_MS, WaitReason};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
 /// Time without a status after which a node is dropped from the view, in milliseconds.
-const FORGET_MS: u64 = 60_000;
+const STATUS_RETENTION_MS: u64 = 60_000;
 
 /// The latest status received directly from each fresh node. Secondhand information is never used for
 /// decisions.
@@ -44,7 +44,7 @@ impl View {
                 }
                 let is_changed = status.member.incarnation != last.status.member.incarnation
                     || status.seeds != last.status.seeds
-                    || !is_alive(now, last);
+                    || !is_recent(now, last);
                 known.insert(ReceivedStatus { status, at: now });
                 is_changed
             }
@@ -53,7 +53,7 @@ impl View {
 
     /// Drops the nodes that have been silent for [`STATUS_RETENTION_MS`].
     pub(super) fn drop_stale(&mut self, now: MonoMicros) {
-        self.received.retain(|_, received| now.micros_since(received.at) < FORGET_MS * 1_000);
+        self.received.retain(|_, received| now.micros_since(received.at) < STATUS_RETENTION_MS * 1_000);
     }
 
     /// The node's latest status, however old.
@@ -62,15 +62,15 @@ impl View {
     }
 
     /// The node's latest status, if it is recent.
-    pub(super) fn alive(&self, now: MonoMicros, node: NodeId) -> Option<&BootstrapStatus> {
-        self.received.get(&node).filter(|received| is_alive(now, received)).map(|received| &received.status)
+    pub(super) fn recent_status(&self, now: MonoMicros, node: NodeId) -> Option<&BootstrapStatus> {
+        self.received.get(&node).filter(|received| is_recent(now, received)).map(|received| &received.status)
     }
 
     /// The latest statuses of all nodes that count as reachable.
-    pub(super) fn all_alive(&self, now: MonoMicros) -> impl Iterator<Item = &BootstrapStatus> {
+    pub(super) fn recent_statuses(&self, now: MonoMicros) -> impl Iterator<Item = &BootstrapStatus> {
         self.received
             .values()
-            .filter(move |received| is_alive(now, received))
+            .filter(move |received| is_recent(now, received))
             .map(|received| &received.status)
     }
 
@@ -111,7 +111,7 @@ impl View {
             let seeds = if node == me {
                 own_seeds
             } else {
-                let status = self.alive(now, node).ok_or(WaitReason::Unresponsive { node })?;
+                let status = self.recent_status(now, node).ok_or(WaitReason::Unresponsive { node })?;
                 if status.replication_factor != replication_factor {
                     let (ours, theirs) = (replication_factor, status.replication_factor);
                     return Err(WaitReason::ReplicationFactor { node, ours, theirs });
@@ -146,6 +146,6 @@ fn transitive_dependents(me: NodeId, listed_by: &BTreeMap<NodeId, Vec<NodeId>>) 
     reached
 }
 
-fn is_alive(now: MonoMicros, received: &ReceivedStatus) -> bool {
-    now.micros_since(received.at) < ALIVE_MS * 1_000
+fn is_recent(now: MonoMicros, received: &ReceivedStatus) -> bool {
+    now.micros_since(received.at) < REACHABLE_MS * 1_000
 }

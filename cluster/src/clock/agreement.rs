@@ -47,15 +47,15 @@ use std::collections::BTreeMap;
 
 use gyre_storage::Hlc;
 
-use super::sample::{Sample, signed};
+use super::sample::{Sample, to_signed};
 use crate::message::ClockReading;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
 /// Interval between clock votes, in milliseconds.
-pub const ROUND_MS: u64 = 1_000;
+pub const VOTE_INTERVAL_MS: u64 = 1_000;
 /// Interval between clock votes until the node has a cluster time, in milliseconds.
-pub const STARTUP_ROUND_MS: u64 = 100;
+pub const STARTUP_VOTE_INTERVAL_MS: u64 = 100;
 /// How long a starting node waits for a majority before it uses the votes it has, in milliseconds.
 pub const STARTUP_WAIT_MS_MAX: u64 = 3_000;
 /// Number of votes, including the node's own, that counts as a majority in a large cluster.
@@ -68,10 +68,10 @@ pub const STARTUP_PROBES_MAX: usize = 16;
 pub const SAMPLE_AGE_MS_MAX: u64 = 60_000;
 /// Maximum age of a sample that may move the cluster time by more than the allowed drift, in milliseconds. An
 /// older sample may show a wrong clock that has since been fixed.
-pub const FRESH_MS_MAX: u64 = 5_000;
+pub const FRESH_SAMPLE_AGE_MS_MAX: u64 = 5_000;
 /// How far the durable high-water mark, from which the HLC starts, may be ahead of the last timestamp, in
 /// milliseconds.
-const MARK_LEAD_MS_MAX: u64 = 1_000;
+const HIGH_WATER_MARK_LEAD_MS_MAX: u64 = 1_000;
 /// A sample is discarded if its error bound exceeds both half of the allowed drift and this value, in
 /// microseconds.
 const TOLERATED_ERROR_US: u64 = 50_000;
@@ -129,7 +129,7 @@ pub struct Skew {
 
 impl Skew {
     /// Whether the skew exceeds `drift_ms_max` milliseconds even after allowing for measurement error.
-    pub fn is_beyond(&self, drift_ms_max: u64) -> bool {
+    pub fn exceeds(&self, drift_ms_max: u64) -> bool {
         self.ahead_us.unsigned_abs() > drift_ms_max.saturating_mul(1_000).saturating_add(self.error_us)
     }
 }
@@ -152,7 +152,7 @@ impl ClockAgreement {
     /// Creates the state of a process that started at `now`. `drift_ms_max` is the allowed clock drift.
     pub fn new(drift_ms_max: u64, now: MonoMicros) -> ClockAgreement {
         ClockAgreement {
-            drift_us_max: signed(drift_ms_max.saturating_mul(1_000)),
+            drift_us_max: to_signed(drift_ms_max.saturating_mul(1_000)),
             started: now,
             samples: BTreeMap::new(),
             last_probe: BTreeMap::new(),
@@ -197,14 +197,14 @@ impl ClockAgreement {
         if sample.error_us(now) > TOLERATED_ERROR_US.max(self.drift_us_max.unsigned_abs() / 2) {
             return;
         }
-        let previous = self.samples.get(&peer).map_or(sample, |previous| previous.combine(sample, now));
-        self.samples.insert(peer, previous);
+        let combined = self.samples.get(&peer).map_or(sample, |combined| combined.combine(sample, now));
+        self.samples.insert(peer, combined);
     }
 
     /// The measured skew of each peer. `wall_us` is this node's wall clock, in microseconds since the Unix
     /// epoch.
     pub fn skews(&self, now: MonoMicros, wall_us: u64) -> Vec<Skew> {
-        let own = own_offset(now, wall_us);
+        let own = offset_from_monotonic(now, wall_us);
         let skew = |(&peer, sample): (&NodeId, &Sample)| Skew {
             peer,
             ahead_us: sample.offset_us.saturating_sub(own),
@@ -222,7 +222,7 @@ impl ClockAgreement {
     /// cluster time. `members` includes this node, and `hlc` is its hybrid logical clock.
     pub fn run_round(&mut self, now: MonoMicros, wall_us: u64, hlc: Hlc, members: &[NodeId]) -> ClockVerdict {
         self.drop_stale_samples(now, members);
-        let wall = own_offset(now, wall_us);
+        let wall = offset_from_monotonic(now, wall_us);
         let (offset, state) = if members.len() <= 1 {
             (wall, ClockState::Agreed)
         } else if self.can_vote(now, members.len()) {
@@ -262,14 +262,16 @@ impl ClockAgreement {
         let votes: Vec<i64> = votes.collect();
         let is_far = |from: i64, to: i64| from.abs_diff(to) > self.drift_us_max.unsigned_abs();
         let (low, high) = medians(votes.clone());
-        let at_start = || if self.is_behind_issued_timestamps(low, now, hlc) { high } else { low };
-        let mut time = previous.map_or_else(at_start, |previous| previous.clamp(low, high));
+        let initial_time = || if self.is_behind_issued_timestamps(low, now, hlc) { high } else { low };
+        let mut time = previous.map_or_else(initial_time, |previous| previous.clamp(low, high));
         if previous.is_some() && is_far(reference, time) {
-            let is_beyond = |vote: i64| is_far(reference, vote) && (vote > reference) == (time > reference);
-            let is_fresh = |sample: &&Sample| sample.age_us(now) <= FRESH_MS_MAX * 1_000;
+            let supports_jump =
+                |vote: i64| is_far(reference, vote) && (vote > reference) == (time > reference);
+            let is_fresh = |sample: &&Sample| sample.age_us(now) <= FRESH_SAMPLE_AGE_MS_MAX * 1_000;
             let fresh = self.samples.values().filter(is_fresh);
-            let beyond = fresh.filter(|sample| is_beyond(sample.nearest_to(reference, now))).count();
-            if beyond + usize::from(is_beyond(wall)) < votes_needed(members) {
+            let supporting_votes =
+                fresh.filter(|sample| supports_jump(sample.nearest_to(reference, now))).count();
+            if supporting_votes + usize::from(supports_jump(wall)) < votes_needed(members) {
                 time = reference;
             }
         }
@@ -285,8 +287,11 @@ impl ClockAgreement {
     /// Whether a clock at `offset_us` must be wrong, because it is behind the timestamps that this node
     /// issued before it restarted.
     fn is_behind_issued_timestamps(&self, offset_us: i64, now: MonoMicros, hlc: Hlc) -> bool {
-        let stamped = own_offset(now, hlc.millis().saturating_sub(MARK_LEAD_MS_MAX).saturating_mul(1_000));
-        offset_us < stamped.saturating_sub(self.drift_us_max)
+        let last_issued = offset_from_monotonic(
+            now,
+            hlc.millis().saturating_sub(HIGH_WATER_MARK_LEAD_MS_MAX).saturating_mul(1_000),
+        );
+        offset_us < last_issued.saturating_sub(self.drift_us_max)
     }
 
     /// The median cluster time of the peers that have one.
@@ -309,8 +314,8 @@ fn votes_needed(members: usize) -> usize {
     (members / 2 + 1).min(VOTES_MAX)
 }
 
-fn own_offset(now: MonoMicros, wall_us: u64) -> i64 {
-    signed(wall_us).saturating_sub(signed(now.0))
+fn offset_from_monotonic(now: MonoMicros, wall_us: u64) -> i64 {
+    to_signed(wall_us).saturating_sub(to_signed(now.0))
 }
 
 /// The lower and upper median. They are equal for an odd number of values, and zero for no values.

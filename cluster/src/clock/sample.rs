@@ -24,7 +24,7 @@ pub(super) struct Sample {
     pub(super) offset_us: i64,
     /// Error bound of `offset_us` at the time of measurement, in microseconds.
     error_us: u64,
-    at: MonoMicros,
+    measured_at: MonoMicros,
     /// When the peer last replied.
     responded_at: MonoMicros,
     /// The peer's cluster time minus its wall clock, or `None` if it has no cluster time yet.
@@ -36,21 +36,23 @@ pub(super) struct Sample {
 impl Sample {
     /// Creates a sample from a reply received at `now` to a probe sent at `sent_at`.
     pub(super) fn new(sent_at: MonoMicros, now: MonoMicros, reading: ClockReading, hlc: Hlc) -> Sample {
-        let half = now.micros_since(sent_at) / 2;
-        let middle = signed(sent_at.0.saturating_add(half));
+        let half_round_trip = now.micros_since(sent_at) / 2;
+        let midpoint = to_signed(sent_at.0.saturating_add(half_round_trip));
         Sample {
-            offset_us: signed(reading.wall_us).saturating_sub(middle),
-            error_us: half + 1,
-            at: now,
+            offset_us: to_signed(reading.wall_us).saturating_sub(midpoint),
+            error_us: half_round_trip + 1,
+            measured_at: now,
             responded_at: now,
-            correction_us: reading.time_us.map(|time| signed(time).saturating_sub(signed(reading.wall_us))),
+            correction_us: reading
+                .agreed_time_us
+                .map(|time| to_signed(time).saturating_sub(to_signed(reading.wall_us))),
             hlc,
         }
     }
 
     /// Error bound of [`Sample::offset_us`] at `now`, in microseconds.
     pub(super) fn error_us(&self, now: MonoMicros) -> u64 {
-        self.error_us + now.micros_since(self.at) / 1_000_000 * DRIFT_PPM
+        self.error_us + now.micros_since(self.measured_at) / 1_000_000 * DRIFT_PPM
     }
 
     /// Time since the peer last replied, in microseconds.
@@ -64,7 +66,12 @@ impl Sample {
         let is_less_precise = newer.error_us > self.error_us(now);
         let difference = self.offset_us.abs_diff(newer.offset_us);
         if is_less_precise && difference <= newer.error_us + self.error_us(now) {
-            return Sample { offset_us: self.offset_us, error_us: self.error_us, at: self.at, ..newer };
+            return Sample {
+                offset_us: self.offset_us,
+                error_us: self.error_us,
+                measured_at: self.measured_at,
+                ..newer
+            };
         }
         newer
     }
@@ -72,12 +79,12 @@ impl Sample {
     /// The offset within the error bound that is nearest to `offset_us`, so that indistinguishable offsets
     /// compare as equal.
     pub(super) fn nearest_to(&self, offset_us: i64, now: MonoMicros) -> i64 {
-        let error = signed(self.error_us(now));
+        let error = to_signed(self.error_us(now));
         offset_us.clamp(self.offset_us.saturating_sub(error), self.offset_us.saturating_add(error))
     }
 }
 
-pub(super) fn signed(micros: u64) -> i64 {
+pub(super) fn to_signed(micros: u64) -> i64 {
     i64::try_from(micros).unwrap_or(i64::MAX)
 }
 
@@ -96,7 +103,7 @@ mod tests {
     /// A sample from a peer whose wall clock is `offset` ahead of the local monotonic clock. The probe takes
     /// `request_us` microseconds, and the reply takes `reply_us`.
     fn measured(sent_at: u64, request_us: u64, reply_us: u64, offset: u64) -> Sample {
-        let reading = ClockReading { wall_us: sent_at + request_us + offset, time_us: None };
+        let reading = ClockReading { wall_us: sent_at + request_us + offset, agreed_time_us: None };
         Sample::new(at(sent_at), at(sent_at + request_us + reply_us), reading, Hlc::ZERO)
     }
 
@@ -106,26 +113,26 @@ mod tests {
             sent_at in 0..SECOND, request_us in 0..SECOND, reply_us in 0..SECOND, offset in 0..1_000 * SECOND,
         ) {
             let sample = measured(sent_at, request_us, reply_us, offset);
-            let error = sample.offset_us.abs_diff(signed(offset));
+            let error = sample.offset_us.abs_diff(to_signed(offset));
             prop_assert!(error <= sample.error_us(at(sent_at + request_us + reply_us)));
             prop_assert!(sample.error_us(at(sent_at + request_us + reply_us)) <= (request_us + reply_us) / 2 + 1);
         }
 
         #[test]
         fn delayed_responses_never_degrade_the_estimate(
-            trips in proptest::collection::vec((0..SECOND, 0..SECOND), 1..20),
+            round_trips in proptest::collection::vec((0..SECOND, 0..SECOND), 1..20),
         ) {
             let offset = 77 * SECOND;
             let mut known: Option<Sample> = None;
             let mut best_error = u64::MAX;
-            for (index, (request_us, reply_us)) in trips.into_iter().enumerate() {
+            for (index, (request_us, reply_us)) in round_trips.into_iter().enumerate() {
                 let sent_at = index as u64 * SECOND;
                 let now = at(sent_at + request_us + reply_us);
                 let sample = measured(sent_at, request_us, reply_us, offset);
                 best_error = best_error.saturating_add(DRIFT_PPM * 3).min(sample.error_us(now));
                 let next = known.map_or(sample, |known| known.combine(sample, now));
                 prop_assert!(next.error_us(now) <= best_error, "{} after {best_error}", next.error_us(now));
-                prop_assert!(next.offset_us.abs_diff(signed(offset)) <= next.error_us(now));
+                prop_assert!(next.offset_us.abs_diff(to_signed(offset)) <= next.error_us(now));
                 known = Some(next);
             }
         }

@@ -17,7 +17,7 @@ use crate::hints::{HINT_WINDOW_DEFAULT, HintTargetStatus, REPLAY_RATE_DEFAULT};
 use crate::message::ClockReading;
 use crate::node::NodeId;
 use crate::paxos::ProposalStatus;
-use crate::repair::{INTERVAL_DEFAULT, RATE_DEFAULT, RepairError, RepairStatus, TransferStats};
+use crate::repair::{REPAIR_INTERVAL_DEFAULT, REPAIR_RATE_DEFAULT, RepairError, RepairStatus, TransferStats};
 use crate::ring::Ring;
 use crate::sweep::{SWEEP_INTERVAL_DEFAULT, SweepStatus};
 use crate::time::{MonoMicros, Now};
@@ -50,7 +50,7 @@ pub struct ControlSettings {
     pub gossip: GossipSettings,
     /// The grace period: the minimum age of a tombstone before tombstone GC, and how long a member must be
     /// down before it expires. A value greater than the time since 1970 disables both.
-    pub grace: Duration,
+    pub tombstone_grace: Duration,
     /// How long a node may be down before hints are no longer stored for it. Capped at half of
     /// `tombstone_grace`.
     pub hint_window: Duration,
@@ -68,25 +68,25 @@ pub struct ControlSettings {
     /// Interval between runs of the expiry sweeper.
     pub sweep_interval: Duration,
     /// Maximum staleness of a client-side cache entry ([`crate::tracking`]).
-    pub staleness: Duration,
+    pub tracking_staleness: Duration,
     /// The data size limit and eviction policy.
-    pub limit: DataLimit,
+    pub data_limit: DataLimit,
 }
 
 impl Default for ControlSettings {
     fn default() -> ControlSettings {
         ControlSettings {
             gossip: GossipSettings::default(),
-            grace: GRACE_DEFAULT,
+            tombstone_grace: GRACE_DEFAULT,
             hint_window: HINT_WINDOW_DEFAULT,
             hint_rate: REPLAY_RATE_DEFAULT,
-            repair_interval: INTERVAL_DEFAULT,
-            repair_rate: RATE_DEFAULT,
+            repair_interval: REPAIR_INTERVAL_DEFAULT,
+            repair_rate: REPAIR_RATE_DEFAULT,
             streaming_rate: STREAMING_RATE_DEFAULT,
             replace_after: REPLACE_AFTER_DEFAULT,
             sweep_interval: SWEEP_INTERVAL_DEFAULT,
-            staleness: STALENESS_DEFAULT,
-            limit: DataLimit::default(),
+            tracking_staleness: STALENESS_DEFAULT,
+            data_limit: DataLimit::default(),
         }
     }
 }
@@ -122,9 +122,9 @@ pub enum ControlInput {
         event: SeedEvent,
     },
     /// The link to a peer has opened or closed.
-    Linked { peer: NodeId, is_linked: bool },
+    LinkChanged { peer: NodeId, is_linked: bool },
     /// A peer has replied to a [`Message::Ping`](crate::message::Message::Ping) with its clock reading.
-    Clock {
+    ClockReading {
         peer: NodeId,
         /// When the ping was sent; also its nonce.
         sent_at: MonoMicros,
@@ -226,7 +226,7 @@ pub enum ControlEffect {
         is_forced: bool,
     },
     /// The owners have chosen this plan by Paxos: write it to the topology document.
-    Decided(Box<Plan>),
+    PlanDecided(Box<Plan>),
     /// Mark this member as expired in the topology document.
     ExpireMember(ExpiryVote),
     /// Invalidate client-side cache entries for these changes.

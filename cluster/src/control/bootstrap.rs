@@ -172,7 +172,7 @@ impl BootstrapState {
     fn wait_reason(&self, now: MonoMicros, options: &ControlOptions) -> String {
         let wait_reason = self.core.wait_reason(now);
         let error = match &wait_reason {
-            WaitReason::Seed { addr, listed_by: named_by } if *named_by == options.node => {
+            WaitReason::Seed { addr, listed_by } if *listed_by == options.node => {
                 let seed = options.seeds.iter().position(|seed| seed == addr);
                 seed.and_then(|seed| self.seed_errors.get(&seed))
             }

@@ -7,7 +7,9 @@ use std::time::Duration;
 use gyre_storage::Hlc;
 
 use super::{Control, ControlContext, ControlEffect, ControlEvent, send};
-use crate::clock::agreement::{ClockAgreement, ClockState, ClockVerdict, ROUND_MS, STARTUP_ROUND_MS, Skew};
+use crate::clock::agreement::{
+    ClockAgreement, ClockState, ClockVerdict, STARTUP_VOTE_INTERVAL_MS, Skew, VOTE_INTERVAL_MS,
+};
 use crate::message::{ClockReading, Message};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
@@ -60,10 +62,10 @@ impl Clocks {
         }
         // If this node's own clock is wrong, every peer appears skewed, so none is reported.
         for &skew in self.skews.iter().filter(|_| verdict.state == ClockState::Agreed) {
-            let is_skewed = skew.is_beyond(self.drift_ms_max);
-            let is_new =
+            let is_skewed = skew.exceeds(self.drift_ms_max);
+            let has_changed =
                 if is_skewed { self.skewed.insert(skew.peer) } else { self.skewed.remove(&skew.peer) };
-            events.extend(is_new.then_some(ControlEvent::PeerClock { skew, is_skewed }));
+            events.extend(has_changed.then_some(ControlEvent::PeerClock { skew, is_skewed }));
         }
         events
     }
@@ -79,7 +81,11 @@ impl Control {
         self.compare_clocks(context, effects);
         let targets = self.clocks.agreement.select_probe_targets(&self.linked_peers());
         effects.extend(targets.into_iter().map(|peer| clock_probe(context, peer)));
-        context.now.mono.plus_millis(if self.clock.is_trusted() { ROUND_MS } else { STARTUP_ROUND_MS })
+        context.now.mono.plus_millis(if self.clock.is_trusted() {
+            VOTE_INTERVAL_MS
+        } else {
+            STARTUP_VOTE_INTERVAL_MS
+        })
     }
 
     /// Handles a peer's clock reading.
@@ -111,7 +117,7 @@ impl Control {
         self.clock.set_majority_hlc(verdict.majority_hlc);
         // Before the node serves clients, its workers must be able to reach the peers whose clocks it
         // compared.
-        let has_waited = now.since(self.started) >= CONNECT_WAIT_MAX;
+        let has_waited = now.since(self.started_at) >= CONNECT_WAIT_MAX;
         if agreement.has_cluster_time() && (context.are_workers_linked || has_waited) {
             self.clock.set_trusted(true);
         }

@@ -23,9 +23,9 @@ const CHECK_INTERVAL_IDLE: Duration = Duration::from_secs(1);
 impl Control {
     /// Advances the evictor.
     pub(super) fn evict(&mut self, context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
-        let limit = context.settings.limit;
+        let limit = context.settings.data_limit;
         if limit.bytes > 0 && limit.policy.needs_access_tracking() {
-            self.store.access_stats().enable(context.now.wall, limit.usage_bytes);
+            self.store.access_stats().enable(context.now.wall, limit.access_tracking_bytes);
             self.send_access_counts(effects);
         } else {
             self.store.access_stats().disable();
@@ -34,8 +34,8 @@ impl Control {
             let mut evictor = std::mem::take(&mut self.evictor);
             let primary_slots =
                 || (0..SLOTS).filter(|slot| self.primary_of(*slot) == Some(self.options.node)).collect();
-            let step = evictor.step(context.now, limit, self.store.bytes_written(), primary_slots);
-            effects.extend(step.map(|step| ControlEffect::Job(StorageJob::Measure(step))));
+            let request = evictor.step(context.now, limit, self.store.bytes_written(), primary_slots);
+            effects.extend(request.map(|request| ControlEffect::Job(StorageJob::Measure(request))));
             self.evictor = evictor;
         }
         context.now.mono + if limit.bytes > 0 { CHECK_INTERVAL } else { CHECK_INTERVAL_IDLE }
@@ -48,7 +48,7 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) {
         let page = ok_or_log(page, "measure key sizes for max-data", effects);
-        let victims = self.evictor.on_measured(context.now.mono, context.settings.limit, page);
+        let victims = self.evictor.on_measured(context.now.mono, context.settings.data_limit, page);
         effects.extend((!victims.is_empty()).then_some(ControlEffect::Evict(victims)));
         self.timers.schedule(Task::Evict, context.now.mono);
     }

@@ -38,16 +38,16 @@ impl Control {
         context: &ControlContext,
         effects: &mut Vec<ControlEffect>,
     ) -> MonoMicros {
-        let (now, grace) = (context.now.mono, context.settings.grace);
+        let (now, grace) = (context.now.mono, context.settings.tombstone_grace);
         if !self.can_run_gc(context) {
             return now + CHECK_INTERVAL;
         }
         let (retention_floors, members) = (self.retention_floors(), self.ring.members().iter().copied());
         let unavailable: Vec<NodeId> = members.filter(|&member| !self.is_available(member)).collect();
         let gc = self.gc.get_or_insert_with(|| {
-            let clock = self.clock.mark(context.now.wall);
+            let hlc = self.clock.mark(context.now.wall);
             let watermarks = |slot| self.store.gc_watermark(slot);
-            TombstoneGc::new(self.options.node, grace, Arc::clone(&self.ring), watermarks, now, clock)
+            TombstoneGc::new(self.options.node, grace, Arc::clone(&self.ring), watermarks, now, hlc)
         });
         gc.set_grace(grace);
         gc.set_ring(Arc::clone(&self.ring));
@@ -57,14 +57,14 @@ impl Control {
         gc.step(context.now, self.repair.verified(), &retention_floors, &mut core_effects);
         effects.extend(core_effects.into_iter().map(|effect| match effect {
             tombstone_gc::GcEffect::Send { to, bytes } => send(to, &Message::TombstoneGc { bytes: &bytes }),
-            tombstone_gc::GcEffect::RaiseWatermarks(raised) => {
-                ControlEffect::Job(StorageJob::RaiseWatermarks(raised))
+            tombstone_gc::GcEffect::RaiseWatermarks(watermarks) => {
+                ControlEffect::Job(StorageJob::RaiseWatermarks(watermarks))
             }
             tombstone_gc::GcEffect::Purge { slots, keys } => {
                 ControlEffect::Job(StorageJob::Purge { slots, keys })
             }
         }));
-        let (next_run, blocked_by) = (now + gc.wait(now), gc.status().blocked_by());
+        let (next_run, blocked_by) = (now + gc.next_step_delay(now), gc.status().blocked_by());
         if now.since(self.gc_blockers_logged.0) >= LOG_INTERVAL && self.gc_blockers_logged.1 != blocked_by {
             effects.push(ControlEffect::Log(ControlEvent::GcBlocked(blocked_by.clone())));
             self.gc_blockers_logged = (now, blocked_by);
@@ -88,24 +88,25 @@ impl Control {
     pub(super) fn on_gc_job_done(
         &mut self,
         context: &ControlContext,
-        done: JobResult,
+        job_result: JobResult,
         elapsed: Duration,
         effects: &mut Vec<ControlEffect>,
     ) {
         let now = context.now.mono;
-        match (done, &mut self.gc) {
+        match (job_result, &mut self.gc) {
             (JobResult::WatermarksRaised(result), Some(gc)) => {
                 let is_stored = ok_or_log(result, "raise the GC watermarks", effects).is_some();
-                gc.raised(now, self.clock.mark(context.now.wall), is_stored);
+                gc.on_watermarks_raised(now, self.clock.mark(context.now.wall), is_stored);
             }
             (JobResult::Purged(steps), Some(gc)) => {
-                gc.purged(now, elapsed, ok_or_log(steps, "purge tombstones", effects));
+                gc.on_purged(now, elapsed, ok_or_log(steps, "purge tombstones", effects));
             }
             (JobResult::RetentionFloor(retention_floor), _) => {
                 let retention_floor =
                     ok_or_log(retention_floor, "scan the data held for other nodes", effects);
                 self.retention_floor = retention_floor.unwrap_or(self.retention_floor);
-                let interval = (context.settings.grace / FLOOR_UPDATES_PER_GRACE).max(FLOOR_INTERVAL_MIN);
+                let interval =
+                    (context.settings.tombstone_grace / FLOOR_UPDATES_PER_GRACE).max(FLOOR_INTERVAL_MIN);
                 self.timers.schedule(Task::RetentionFloor, now + interval);
             }
             _ => {}
@@ -127,13 +128,13 @@ impl Control {
         if !self.can_run_gc(context) || !is_complete() {
             return context.now.mono + FLOOR_INTERVAL_MIN;
         }
-        let clock = self.clock.mark(context.now.wall);
-        let orphan_age_ms = millis(context.settings.grace / ORPHAN_AGE_DIVISOR);
+        let hlc = self.clock.mark(context.now.wall);
+        let orphan_age_ms = millis(context.settings.tombstone_grace / ORPHAN_AGE_DIVISOR);
         effects.push(ControlEffect::Job(StorageJob::ComputeRetentionFloor {
             ring: Arc::clone(&self.ring),
             holder: RowHolder { node, actor: self.options.actor.clone() },
-            clock,
-            delete_before: Hlc::from_millis(clock.millis().saturating_sub(orphan_age_ms)),
+            clock: hlc,
+            delete_before: Hlc::from_millis(hlc.millis().saturating_sub(orphan_age_ms)),
         }));
         // Rescheduled when the job completes.
         NEVER
@@ -148,7 +149,7 @@ impl Control {
         let now = context.now.mono;
         if self.can_run_gc(context) {
             let (observed, is_complete) = (self.observed_members(), self.known_retention_floor().is_some());
-            let grace = context.settings.grace;
+            let grace = context.settings.tombstone_grace;
             let core_effects =
                 self.downtimes.step(now, grace, &self.ring, &observed, &self.expired_members, is_complete);
             effects.extend(core_effects.into_iter().map(|effect| match effect {
@@ -167,8 +168,11 @@ impl Control {
     /// Whether tombstone GC can run: the grace period is shorter than the time since 1970, the cluster
     /// exists, the clock has settled, and the store has not failed.
     fn can_run_gc(&self, context: &ControlContext) -> bool {
-        let can_be_old = context.now.wall.0 > millis(context.settings.grace);
-        can_be_old && self.topology.is_some() && self.clock.is_trusted() && self.store.poisoned().is_none()
+        let has_grace_elapsed = context.now.wall.0 > millis(context.settings.tombstone_grace);
+        has_grace_elapsed
+            && self.topology.is_some()
+            && self.clock.is_trusted()
+            && self.store.poisoned().is_none()
     }
 
     /// The retention floors of all members, including this node. While any member is expired, a floor counts
@@ -176,26 +180,27 @@ impl Control {
     fn retention_floors(&self) -> BTreeMap<NodeId, Hlc> {
         let required_topology = self.topology.as_ref().filter(|_| !self.expired_members.is_empty());
         let required_topology = required_topology.map(|topology| TopologyFingerprint::of(topology));
-        let published = self.views.iter().filter_map(|view| {
+        let published = self.peer_views.iter().filter_map(|view| {
             let node_state = view.node_state.as_ref()?;
-            let counts = required_topology.is_none_or(|fingerprint| node_state.topology == fingerprint);
-            Some((view.id, node_state.retention_floor.filter(|_| counts)?))
+            let is_valid = required_topology.is_none_or(|fingerprint| node_state.topology == fingerprint);
+            Some((view.id, node_state.retention_floor.filter(|_| is_valid)?))
         });
         published.chain([(self.options.node, self.retention_floor)]).collect()
     }
 
     /// The observed state of the other members of the ring.
     fn observed_members(&self) -> BTreeMap<NodeId, ObservedMember> {
-        let (own, ring) = (self.options.node, &self.ring);
+        let (this_node, ring) = (self.options.node, &self.ring);
         let members = self.topology.iter().flat_map(|topology| topology.members.values());
-        let others = members.filter(|member| ring.contains(member.id) && member.id != own);
+        let others = members.filter(|member| ring.contains(member.id) && member.id != this_node);
         others
             .map(|member| {
-                let node_state = self.view(member.id).and_then(|view| view.node_state.as_ref());
+                let node_state = self.peer_view(member.id).and_then(|view| view.node_state.as_ref());
                 let observed = ObservedMember {
                     is_up: self.is_alive(member.id),
                     incarnation: member.incarnation,
-                    is_complete: node_state.is_some_and(|node_state| node_state.retention_floor.is_some()),
+                    has_complete_data: node_state
+                        .is_some_and(|node_state| node_state.retention_floor.is_some()),
                     votes: node_state.map(|node_state| node_state.expiry_votes.clone()).unwrap_or_default(),
                 };
                 (member.id, observed)

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use gyre_storage::{
-    ExpiryPass, GcWatermark, Hint, Hlc, MeasureRequest, MeasuredPage, PurgeStep, Slot, SlotSet, StorageError,
-    Store, SweepStep, UnixMillis,
+    GcWatermark, Hint, HintExpiryPass, Hlc, MeasureRequest, MeasuredPage, PurgeStep, Slot, SlotSet,
+    StorageError, Store, SweepStep, UnixMillis,
 };
 
 use crate::coordinator::TransactionTable;
@@ -44,7 +44,7 @@ pub enum StorageJob {
     },
     /// A step of a pass that deletes expired hints.
     ExpireHints {
-        pass: ExpiryPass,
+        pass: HintExpiryPass,
         /// Hints older than this are deleted.
         before: Hlc,
         /// Maximum number of hints to examine.
@@ -88,7 +88,7 @@ pub enum StorageJob {
     /// Persist how long members have been down.
     SaveDowntimes(Vec<u8>),
     /// Recount a batch of keys.
-    Count {
+    CountKeys {
         now: UnixMillis,
         /// Maximum number of keys to examine.
         keys: usize,
@@ -114,11 +114,11 @@ pub enum JobResult {
     /// Result of [`StorageJob::DropHints`].
     HintsDropped(NodeId, Result<(), StorageError>),
     /// Result of [`StorageJob::ExpireHints`]: where the pass resumes, or `None` if it is complete.
-    HintsExpired(Result<Option<ExpiryPass>, StorageError>),
+    HintsExpired(Result<Option<HintExpiryPass>, StorageError>),
     /// Result of [`StorageJob::Repair`].
     Repaired(WorkId, Result<WorkOutput, StorageError>),
     /// Result of [`StorageJob::ReadMarks`].
-    Marks(Result<Vec<(Slot, Hlc)>, StorageError>),
+    MarksRead(Result<Vec<(Slot, Hlc)>, StorageError>),
     /// Result of [`StorageJob::SaveVerified`].
     VerifiedSaved(Result<(), StorageError>),
     /// Result of [`StorageJob::SaveVote`].
@@ -146,7 +146,7 @@ impl StorageJob {
             StorageJob::Sweep(SweepRequest { pass, until, limit }) => {
                 JobResult::Swept(store.sweep(pass, until, limit))
             }
-            StorageJob::Measure(page) => JobResult::Measured(store.measure(&page)),
+            StorageJob::Measure(request) => JobResult::Measured(store.measure(&request)),
             StorageJob::ReadHints { target, after, limit } => {
                 JobResult::HintsRead(target, store.hints_page(target.0, after.as_ref(), limit))
             }
@@ -157,7 +157,7 @@ impl StorageJob {
                 JobResult::HintsExpired(store.expire_hints(pass, before, limit))
             }
             StorageJob::Repair { work_id, work } => JobResult::Repaired(work_id, work.run(store)),
-            StorageJob::ReadMarks => JobResult::Marks(store.marked_slots()),
+            StorageJob::ReadMarks => JobResult::MarksRead(store.marked_slots()),
             StorageJob::ClearMarks(marks) => {
                 JobResult::Other("clear repair marks", store.clear_marks(&marks))
             }
@@ -170,20 +170,20 @@ impl StorageJob {
                 JobResult::VerifiedSaved(store.meta_put(META_VERIFIED, &bytes))
             }
             StorageJob::SaveVote(bytes) => JobResult::VoteSaved(store.meta_put_durably(META_VOTE, &bytes)),
-            StorageJob::RaiseWatermarks(raised) => {
-                JobResult::WatermarksRaised(store.raise_gc_watermarks(&raised))
+            StorageJob::RaiseWatermarks(watermarks) => {
+                JobResult::WatermarksRaised(store.raise_gc_watermarks(&watermarks))
             }
             StorageJob::Purge { slots, keys } => JobResult::Purged(store.purge_slots(&slots, keys)),
             StorageJob::ComputeRetentionFloor { ring, holder, clock, delete_before } => {
                 // Read intents before hints: an intent that is applied in between may leave a hint.
-                let retention_floor = |intents: Hlc| {
-                    retention::compute_floor(store, &ring, &holder, clock.min(intents), delete_before)
+                let retention_floor = |oldest_intent: Hlc| {
+                    retention::compute_floor(store, &ring, &holder, clock.min(oldest_intent), delete_before)
                 };
                 JobResult::RetentionFloor(
                     TransactionTable::oldest_logged_row(store).and_then(retention_floor),
                 )
             }
-            StorageJob::Count { now, keys } => JobResult::Counted(store.recount_step(now, keys)),
+            StorageJob::CountKeys { now, keys } => JobResult::Counted(store.recount_step(now, keys)),
             StorageJob::Salvage { has_replicas } => JobResult::Salvaged(store.salvage(has_replicas)),
             StorageJob::Compact => JobResult::Compacted(store.compact()),
             StorageJob::SaveDowntimes(bytes) => {

@@ -23,13 +23,13 @@ const PAUSE_FACTOR_WARMUP: u32 = 4;
 /// become stale again.
 const PAUSE_FACTOR_BUSY: u32 = 49;
 /// Delay before the next step if no count was stale, or if the step failed.
-const PAUSE: Duration = Duration::from_millis(500);
+const IDLE_PAUSE: Duration = Duration::from_millis(500);
 
 /// State of the maintenance tasks.
 #[derive(Default)]
 pub(super) struct Maintenance {
     /// Number of rows committed at the last counting step.
-    rows_counted: u64,
+    rows_at_last_count: u64,
     /// Number of commits at the last full compaction; `None` if the disk has had free space since.
     commits_at_compaction: Option<u64>,
 }
@@ -38,7 +38,7 @@ impl Control {
     /// Counts keys. After a start it counts all of them, which also builds the row cache's key filter.
     /// Later it only refreshes stale counts ([`gyre_storage::Store::recount_step`]).
     pub(super) fn count_keys(context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
-        effects.push(ControlEffect::Job(StorageJob::Count { now: context.now.wall, keys: STEP_KEYS }));
+        effects.push(ControlEffect::Job(StorageJob::CountKeys { now: context.now.wall, keys: STEP_KEYS }));
         NEVER
     }
 
@@ -51,15 +51,17 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) {
         let rows = self.store.rows_committed();
-        let is_quiet = std::mem::replace(&mut self.maintenance.rows_counted, rows) == rows;
-        let pause_factor = match (is_quiet, self.store.is_key_filter_complete()) {
+        let is_idle = std::mem::replace(&mut self.maintenance.rows_at_last_count, rows) == rows;
+        let pause_factor = match (is_idle, self.store.is_key_filter_complete()) {
             (true, _) => PAUSE_FACTOR,
             (false, false) => PAUSE_FACTOR_WARMUP,
             (false, true) => PAUSE_FACTOR_BUSY,
         };
         let has_more = ok_or_log(has_more, "count keys", effects).unwrap_or(false);
-        self.timers
-            .schedule(Task::Count, context.now.mono + if has_more { elapsed * pause_factor } else { PAUSE });
+        self.timers.schedule(
+            Task::CountKeys,
+            context.now.mono + if has_more { elapsed * pause_factor } else { IDLE_PAUSE },
+        );
     }
 
     /// Starts salvage as soon as corruption is detected: the readable data replaces the corrupt files. The
@@ -81,18 +83,21 @@ impl Control {
     pub(super) fn on_salvaged(
         &mut self,
         context: &ControlContext,
-        lost: Result<SlotSet, StorageError>,
+        lost_slots: Result<SlotSet, StorageError>,
         effects: &mut Vec<ControlEffect>,
     ) {
-        let delay = if lost.is_ok() { CHECK_INTERVAL } else { SALVAGE_RETRY_DELAY };
+        let delay = if lost_slots.is_ok() { CHECK_INTERVAL } else { SALVAGE_RETRY_DELAY };
         self.timers.schedule(Task::Salvage, context.now.mono + delay);
-        let lost = lost.map(|slots| slots.len());
-        effects.push(ControlEffect::Log(ControlEvent::Salvaged { lost, has_replicas: self.has_replicas() }));
+        let lost_slots = lost_slots.map(|slots| slots.len());
+        effects.push(ControlEffect::Log(ControlEvent::Salvaged {
+            lost: lost_slots,
+            has_replicas: self.has_replicas(),
+        }));
     }
 
     /// Reclaims the space of deleted data on a full disk. RocksDB compacts only when new files arrive, and on
     /// a full disk none do.
-    pub(super) fn reclaim(
+    pub(super) fn reclaim_space(
         &mut self,
         context: &ControlContext,
         effects: &mut Vec<ControlEffect>,
@@ -121,7 +126,7 @@ impl Control {
             self.maintenance.commits_at_compaction = None;
         }
         // Pause for as long as the compaction took, to leave capacity for reads.
-        self.timers.schedule(Task::Reclaim, context.now.mono + elapsed.max(CHECK_INTERVAL));
+        self.timers.schedule(Task::ReclaimSpace, context.now.mono + elapsed.max(CHECK_INTERVAL));
     }
 
     /// Whether this node's data has other replicas. All slots have the same number of replicas.

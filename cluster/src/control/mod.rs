@@ -52,7 +52,7 @@ use crate::clock::HybridClock;
 use crate::clock::agreement::ClockVerdict;
 use crate::evict::Evictor;
 use crate::gossip::{Gossip, HintTargetSet, PeerView, StoreHealth};
-use crate::hints::{Replay, ReplayConfig};
+use crate::hints::{HintedHandoff, ReplayConfig};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::paxos::{Paxos, Voter};
@@ -74,7 +74,7 @@ const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The control plane of one node. See the [module](self).
 pub struct Control {
     options: ControlOptions,
-    started: MonoMicros,
+    started_at: MonoMicros,
     /// Only the store's in-memory state is accessed here.
     store: Arc<Store>,
     clock: Arc<HybridClock>,
@@ -91,16 +91,16 @@ pub struct Control {
     /// `None` before bootstrap.
     gossip: Option<Gossip>,
     /// The gossip state of the other members after the last round.
-    views: Vec<PeerView>,
+    peer_views: Vec<PeerView>,
     peers: BTreeMap<NodeId, Peer>,
     /// The store state and the shutdown flag, as last announced to peers.
     announced: (StoreHealth, bool),
-    hints: Replay,
+    hints: HintedHandoff,
     /// The targets for which this node holds hints, as last announced to peers.
     hint_targets: HintTargetSet,
     repair: Repair,
     /// Anti-entropy results that are delayed to leave CPU time for clients, with their release times.
-    throttled: Vec<(MonoMicros, JobResult)>,
+    throttled_results: Vec<(MonoMicros, JobResult)>,
     sweeper: Sweeper,
     evictor: Evictor,
     /// `None` until the cluster exists and the clock has settled.
@@ -139,21 +139,22 @@ impl Control {
         let downtimes = load_meta(&store, META_DOWNTIMES, |bytes| DowntimeTracker::new(node, bytes, now));
         let downtimes = ok_or_log(downtimes, "read member downtimes, so they restart from zero", effects);
         // Rows held as a fallback are deleted only after no coordinator can request another hint for them.
-        let hints = ReplayConfig { settle: options.request_timeout * 2, ..ReplayConfig::new(node, actor) };
+        let hints =
+            ReplayConfig { settle_delay: options.request_timeout * 2, ..ReplayConfig::new(node, actor) };
         let ring = Arc::new(Ring::empty());
         let bootstrap = options.bootstrap.take();
         let mut control = Control {
-            started: now,
+            started_at: now,
             timers: Timers::new(now),
             clocks: Clocks::new(clock.drift_ms_max(), now),
             bootstrap: None,
             topology: None,
             expired_members: BTreeSet::new(),
             gossip: None,
-            views: Vec::new(),
+            peer_views: Vec::new(),
             peers: BTreeMap::new(),
             announced: (StoreHealth::of(&store), false),
-            hints: Replay::new(hints, Arc::clone(&ring), now),
+            hints: HintedHandoff::new(hints, Arc::clone(&ring), now),
             hint_targets: HintTargetSet::default(),
             repair: Repair::new(
                 RepairConfig::new(node, actor, actor),
@@ -161,7 +162,7 @@ impl Control {
                 verified.unwrap_or_default(),
                 now,
             ),
-            throttled: Vec::new(),
+            throttled_results: Vec::new(),
             sweeper: Sweeper::new(context.settings.sweep_interval, clock.drift_ms_max(), now),
             evictor: Evictor::default(),
             gc: None,
@@ -194,15 +195,15 @@ impl Control {
         match input {
             ControlInput::Tick => {}
             ControlInput::Seed { seed, event } => self.on_seed_event(context, seed, event, effects),
-            ControlInput::Linked { peer, is_linked } => {
+            ControlInput::LinkChanged { peer, is_linked } => {
                 self.on_link_changed(context, peer, is_linked, effects);
             }
-            ControlInput::Clock { peer, sent_at, reading, hlc } => {
+            ControlInput::ClockReading { peer, sent_at, reading, hlc } => {
                 self.on_clock_reading(context, peer, sent_at, reading, hlc, effects);
             }
             ControlInput::Topology { topology, ring } => self.set_topology(context, topology, ring, effects),
             ControlInput::Message { from, bytes } => self.receive(context, from, &bytes, effects),
-            ControlInput::JobDone { result: done, elapsed } => self.done(context, done, elapsed, effects),
+            ControlInput::JobDone { result, elapsed } => self.on_job_done(context, result, elapsed, effects),
             ControlInput::Replayed { target, hint, record } => {
                 self.hints.on_response(now, target, hint, record);
                 self.timers.schedule_soon(Task::Hints, now);
@@ -211,13 +212,13 @@ impl Control {
                 self.evictor.on_evicted(keys);
                 self.timers.schedule(Task::Evict, now);
             }
-            ControlInput::Fenced { epoch } => self.fenced(context, epoch),
+            ControlInput::Fenced { epoch } => self.on_fenced(context, epoch),
             ControlInput::Repair => self.request_repair(context, None, effects),
             ControlInput::RepairEverywhere(slots) => self.request_repair(context, Some(&slots), effects),
         }
         self.announce_state_changes(context, effects);
         self.start_tracking_if_needed(context);
-        while let Some(task) = self.timers.due(now) {
+        while let Some(task) = self.timers.next_due_task(now) {
             let next_run = match task {
                 Task::Bootstrap => self.run_bootstrap(context, effects),
                 Task::Clocks => self.sync_clocks(context, effects),
@@ -230,10 +231,10 @@ impl Control {
                 Task::TombstoneGc => self.run_gc(context, effects),
                 Task::RetentionFloor => self.update_retention_floor(context, effects),
                 Task::MemberExpiry => self.track_downtime(context, effects),
-                Task::Count => Control::count_keys(context, effects),
+                Task::CountKeys => Control::count_keys(context, effects),
                 Task::Salvage => self.salvage(context, effects),
-                Task::Reclaim => self.reclaim(context, effects),
-                Task::Ring => self.run_transition(context, effects),
+                Task::ReclaimSpace => self.reclaim_space(context, effects),
+                Task::RingTransition => self.run_transition(context, effects),
                 Task::Tracking => self.poll_changes(context, effects),
             };
             self.timers.reschedule(task, next_run, now);
@@ -242,18 +243,18 @@ impl Control {
 
     /// When the next [`ControlInput::Tick`] is due, unless another input arrives first.
     pub fn next_deadline(&self) -> MonoMicros {
-        self.timers.next()
+        self.timers.next_deadline()
     }
 
     /// Returns a snapshot of the state. Scans every slot, so do not call it many times per second.
     pub fn status(&self, now: Now) -> ControlStatus {
-        let others = self.views.iter().map(|view| view.id);
+        let others = self.peer_views.iter().map(|view| view.id);
         ControlStatus {
             bootstrap_wait_reason: self.bootstrap_wait_reason().to_string(),
             clock: self.clocks.verdict(),
             skews: self.clocks.skews().to_vec(),
             downtimes: others.filter_map(|member| Some((member, self.downtimes.downtime(member)?))).collect(),
-            peers: self.views.clone(),
+            peers: self.peer_views.clone(),
             hints: self.hints.status(now, &self.store.hint_stats()),
             repair: self.repair.status(now.mono),
             gc: self.gc.as_ref().map(|gc| gc.status().clone()).unwrap_or_default(),
@@ -297,12 +298,12 @@ impl Control {
         self.topology = Some(topology);
         self.bootstrap = None;
         self.enter_epoch(effects);
-        self.timers.schedule_soon(Task::Ring, context.now.mono);
+        self.timers.schedule_soon(Task::RingTransition, context.now.mono);
         // The set of nodes that vote on the time has changed.
         self.compare_clocks(context, effects);
         self.update_gossip_members(context);
         let members = self.ring.members().to_vec();
-        members.into_iter().for_each(|member| self.peer_changed(context, member, effects));
+        members.into_iter().for_each(|member| self.on_peer_changed(context, member, effects));
     }
 
     fn receive(
@@ -346,14 +347,14 @@ impl Control {
         }
     }
 
-    fn done(
+    fn on_job_done(
         &mut self,
         context: &ControlContext,
-        done: JobResult,
+        job_result: JobResult,
         elapsed: Duration,
         effects: &mut Vec<ControlEffect>,
     ) {
-        match done {
+        match job_result {
             JobResult::Swept(result) => {
                 let mut step = ok_or_log(result, "sweep expired keys", effects);
                 let expired = step.as_mut().map(|step| std::mem::take(&mut step.expired)).unwrap_or_default();
@@ -364,13 +365,13 @@ impl Control {
                 self.timers.schedule(Task::Sweep, context.now.mono);
             }
             JobResult::HintsRead(..) | JobResult::HintsDropped(..) | JobResult::HintsExpired(..) => {
-                self.on_hint_job_done(context, done, effects);
+                self.on_hint_job_done(context, job_result, effects);
             }
-            JobResult::Repaired(..) | JobResult::Marks(..) | JobResult::VerifiedSaved(..) => {
-                self.on_repair_job_done(context, done, elapsed, effects);
+            JobResult::Repaired(..) | JobResult::MarksRead(..) | JobResult::VerifiedSaved(..) => {
+                self.on_repair_job_done(context, job_result, elapsed, effects);
             }
             JobResult::WatermarksRaised(..) | JobResult::Purged(..) | JobResult::RetentionFloor(..) => {
-                self.on_gc_job_done(context, done, elapsed, effects);
+                self.on_gc_job_done(context, job_result, elapsed, effects);
             }
             JobResult::Measured(page) => self.on_measured(context, page, effects),
             JobResult::Counted(has_more) => self.on_keys_counted(context, has_more, elapsed, effects),
@@ -396,7 +397,7 @@ impl Control {
         }
         let sweep = self.sweeper.step(context.now);
         effects.extend(sweep.map(|sweep| ControlEffect::Job(StorageJob::Sweep(sweep))));
-        now + self.sweeper.wait(now)
+        now + self.sweeper.next_step_delay(now)
     }
 }
 

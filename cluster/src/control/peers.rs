@@ -37,7 +37,7 @@ impl Control {
     /// Whether `peer` is alive, according to this node's own link or to gossip.
     pub(super) fn is_alive(&self, peer: NodeId) -> bool {
         let is_reachable = self.peers.get(&peer).is_some_and(|peer| peer.is_linked && !peer.is_down);
-        is_reachable || self.view(peer).is_some_and(|view| view.liveness == Liveness::Up)
+        is_reachable || self.peer_view(peer).is_some_and(|view| view.liveness == Liveness::Up)
     }
 
     pub(super) fn linked_peers(&self) -> Vec<NodeId> {
@@ -45,9 +45,9 @@ impl Control {
     }
 
     /// The gossip state of `peer` after the last round.
-    pub(super) fn view(&self, peer: NodeId) -> Option<&PeerView> {
-        let index = self.views.binary_search_by_key(&peer, |view| view.id).ok()?;
-        self.views.get(index)
+    pub(super) fn peer_view(&self, peer: NodeId) -> Option<&PeerView> {
+        let index = self.peer_views.binary_search_by_key(&peer, |view| view.id).ok()?;
+        self.peer_views.get(index)
     }
 
     /// Handles the opening or closing of the link to `peer`.
@@ -66,11 +66,11 @@ impl Control {
             let state = self.gossip.iter().map(|gossip| gossip.push_state(peer)).collect();
             self.apply_gossip_effects(context, state, effects);
         }
-        self.peer_changed(context, peer, effects);
+        self.on_peer_changed(context, peer, effects);
     }
 
     /// Notifies hinted handoff and anti-entropy whether `peer` is available to send and receive rows.
-    pub(super) fn peer_changed(
+    pub(super) fn on_peer_changed(
         &mut self,
         context: &ControlContext,
         peer: NodeId,
@@ -100,7 +100,7 @@ impl Control {
             return;
         }
         let peers: Vec<NodeId> = self.peers.keys().copied().collect();
-        peers.into_iter().for_each(|peer| self.peer_changed(context, peer, effects));
+        peers.into_iter().for_each(|peer| self.on_peer_changed(context, peer, effects));
         self.announce(context, effects);
     }
 
@@ -148,7 +148,7 @@ impl Control {
         gossip.set_incarnation(context.incarnation);
         gossip.set_node_state(now, node_state);
         gossip.tick(now, &mut core_effects);
-        self.views = gossip.peers(now).collect();
+        self.peer_views = gossip.peers(now).collect();
         let next_run = gossip.due_at();
         self.apply_gossip_effects(context, core_effects, effects);
         next_run
@@ -194,7 +194,7 @@ impl Control {
                 gossip::GossipEffect::DiskSpace { peer, has_free_space } => {
                     self.peers.entry(peer).or_default().is_full = !has_free_space;
                     effects.push(ControlEffect::PeerDiskSpace { peer, has_free_space });
-                    self.peer_changed(context, peer, effects);
+                    self.on_peer_changed(context, peer, effects);
                 }
                 gossip::GossipEffect::HintTargets { peer, hint_targets } => {
                     effects.push(ControlEffect::HintTargets { holder: peer, hint_targets });
@@ -212,7 +212,7 @@ impl Control {
     ) {
         self.peers.entry(peer).or_default().is_down = down.is_some();
         effects.push(ControlEffect::PeerLiveness { peer, down });
-        self.peer_changed(context, peer, effects);
+        self.on_peer_changed(context, peer, effects);
     }
 
     /// This node's own gossip state; `None` if it is not a member. The load is the number of connected

@@ -32,7 +32,7 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) -> MonoMicros {
         let settings = &context.settings;
-        let window = settings.hint_window.min(settings.grace / HINT_WINDOW_DIVISOR);
+        let window = settings.hint_window.min(settings.tombstone_grace / HINT_WINDOW_DIVISOR);
         self.hints.set_limits(settings.hint_rate, window);
         let mut core_effects = Vec::new();
         let stats = self.store.hint_stats();
@@ -50,17 +50,17 @@ impl Control {
                 hints::ReplayEffect::Expire { pass, before, limit } => {
                     ControlEffect::Job(StorageJob::ExpireHints { pass, before, limit })
                 }
-                hints::ReplayEffect::Open { target } => {
+                hints::ReplayEffect::ResumeStoringHints { target } => {
                     self.store.close_hints(target.0, false);
                     continue;
                 }
-                hints::ReplayEffect::Close { target } => {
+                hints::ReplayEffect::StopStoringHints { target } => {
                     self.store.close_hints(target.0, true);
                     ControlEffect::Log(ControlEvent::HintsClosed(target))
                 }
             });
         }
-        context.now.mono + self.hints.wait()
+        context.now.mono + self.hints.next_step_delay()
     }
 
     /// Notifies the coordinators and peers immediately when the set of hint targets changes, because reads
@@ -83,11 +83,11 @@ impl Control {
     pub(super) fn on_hint_job_done(
         &mut self,
         context: &ControlContext,
-        done: JobResult,
+        job_result: JobResult,
         effects: &mut Vec<ControlEffect>,
     ) {
         let now = context.now.mono;
-        match done {
+        match job_result {
             JobResult::HintsRead(target, hints) => {
                 self.hints.on_page(now, target, ok_or_log(hints, "read hints", effects));
             }
@@ -111,13 +111,14 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) -> MonoMicros {
         let settings = context.settings;
-        let is_changing = self.topology.as_ref().is_some_and(|topology| topology.plan.change.is_some());
-        let rate = if is_changing { settings.streaming_rate } else { settings.repair_rate };
+        let is_in_transition =
+            self.topology.as_ref().is_some_and(|topology| topology.plan.transition.is_some());
+        let rate = if is_in_transition { settings.streaming_rate } else { settings.repair_rate };
         self.with_repair(context, effects, |repair, now, clock, core_effects| {
             repair.set_limits(now, settings.repair_interval, rate);
             repair.step(now, clock, core_effects);
         });
-        context.now.mono + self.repair.wait()
+        context.now.mono + self.repair.next_step_delay()
     }
 
     /// Handles an operator's repair request: for `slots` on all of their replicas or, if `None`, for all of
@@ -152,24 +153,24 @@ impl Control {
     pub(super) fn on_repair_job_done(
         &mut self,
         context: &ControlContext,
-        done: JobResult,
+        job_result: JobResult,
         elapsed: Duration,
         effects: &mut Vec<ControlEffect>,
     ) {
         let now = context.now.mono;
-        if matches!(done, JobResult::Repaired(..)) && elapsed >= THROTTLE_THRESHOLD {
+        if matches!(job_result, JobResult::Repaired(..)) && elapsed >= THROTTLE_THRESHOLD {
             let until = now + elapsed * THROTTLE_FACTOR;
-            self.throttled.push((until, done));
+            self.throttled_results.push((until, job_result));
             return self.timers.schedule(Task::ThrottledRepair, until);
         }
-        match done {
+        match job_result {
             JobResult::Repaired(work_id, output) => {
                 let output = ok_or_log(output, "run an anti-entropy step", effects);
                 self.with_repair(context, effects, |repair, now, clock, core_effects| {
                     repair.on_work_done(now, clock, work_id, output, core_effects);
                 });
             }
-            JobResult::Marks(marks) => {
+            JobResult::MarksRead(marks) => {
                 let marks = ok_or_log(marks, "read repair marks", effects);
                 self.with_repair(context, effects, |repair, now, clock, core_effects| {
                     repair.on_marks_read(now, clock, marks, core_effects);
@@ -191,11 +192,13 @@ impl Control {
     ) -> MonoMicros {
         let now = context.now.mono;
         let (due, throttled) =
-            std::mem::take(&mut self.throttled).into_iter().partition(|(until, _)| *until <= now);
-        self.throttled = throttled;
+            std::mem::take(&mut self.throttled_results).into_iter().partition(|(until, _)| *until <= now);
+        self.throttled_results = throttled;
         let due: Vec<(MonoMicros, JobResult)> = due;
-        due.into_iter().for_each(|(_, done)| self.on_repair_job_done(context, done, Duration::ZERO, effects));
-        self.throttled.iter().map(|(until, _)| *until).min().unwrap_or(NEVER)
+        due.into_iter().for_each(|(_, job_result)| {
+            self.on_repair_job_done(context, job_result, Duration::ZERO, effects);
+        });
+        self.throttled_results.iter().map(|(until, _)| *until).min().unwrap_or(NEVER)
     }
 
     /// Calls the anti-entropy core with the monotonic time and the hybrid logical clock, and translates its

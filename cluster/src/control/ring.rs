@@ -69,9 +69,9 @@ impl Control {
     }
 
     /// Records that every coordinator now rejects requests from epochs before `epoch`.
-    pub(super) fn fenced(&mut self, context: &ControlContext, epoch: u64) {
-        self.transition.fenced(epoch, self.clock.mark(context.now.wall));
-        self.timers.schedule_soon(Task::Ring, context.now.mono);
+    pub(super) fn on_fenced(&mut self, context: &ControlContext, epoch: u64) {
+        self.transition.on_fenced(epoch, self.clock.mark(context.now.wall));
+        self.timers.schedule_soon(Task::RingTransition, context.now.mono);
     }
 
     /// Enters the Paxos instance that chooses the successor of the current plan.
@@ -115,7 +115,7 @@ impl Control {
         is_durable: bool,
         effects: &mut Vec<ControlEffect>,
     ) {
-        self.with_paxos(context, effects, |paxos, _, core_effects| paxos.saved(is_durable, core_effects));
+        self.with_paxos(context, effects, |paxos, _, core_effects| paxos.on_saved(is_durable, core_effects));
     }
 
     fn with_paxos(
@@ -141,7 +141,7 @@ impl Control {
                     effects.push(send(node, &Message::Topology { bytes: &topology.encode() }));
                 }
                 paxos::PaxosEffect::Decided { value, .. } => match Plan::decode(&value) {
-                    Ok(plan) => effects.push(ControlEffect::Decided(Box::new(plan))),
+                    Ok(plan) => effects.push(ControlEffect::PlanDecided(Box::new(plan))),
                     // Not expected: acceptors reject a plan that does not decode.
                     Err(_) => {
                         let peer = self.options.node;
@@ -165,7 +165,7 @@ impl Control {
         let members = self.topology.iter().flat_map(|topology| topology.current_members());
         let others = members.map(|member| member.id).filter(|&id| id != self.options.node);
         let view_of = |id| {
-            let node_state = self.view(id).and_then(|view| view.node_state.as_ref());
+            let node_state = self.peer_view(id).and_then(|view| view.node_state.as_ref());
             let progress = node_state.map(|node_state| node_state.progress).unwrap_or_default();
             let downtime = self.downtimes.downtime(id).unwrap_or_default();
             MemberView { is_up: self.is_alive(id), downtime, progress }
@@ -184,9 +184,9 @@ fn validate_plan(
     if plan.epoch != topology.plan.epoch + 1 {
         return Err(format!("epoch {} does not follow {}", plan.epoch, topology.plan.epoch));
     }
-    let mut dead_owners = plan.change.iter().flat_map(|change| &change.dead_owners);
-    let alive = |id: &&NodeId| others.get(id).is_some_and(|other| other.is_up);
-    match dead_owners.find(alive) {
+    let mut dead_owners = plan.transition.iter().flat_map(|change| &change.dead_owners);
+    let is_up = |id: &&NodeId| others.get(id).is_some_and(|other| other.is_up);
+    match dead_owners.find(is_up) {
         Some(id) => Err(format!("the plan removes node {id} as dead, but it is up")),
         None => Ok(()),
     }

@@ -86,32 +86,35 @@ impl World {
         };
         let nodes = [node(1), node(2)];
         let mut world = World { nodes, now_ms: 0, settings, job_duration: Duration::ZERO, steps: 0 };
-        for at in 0..2 {
+        for node_index in 0..2 {
             let topology = topology();
             let ring = topology.plan.rings().joint;
-            world.deliver(at, ControlInput::Topology { topology: Box::new(topology), ring });
-            let peer = world.nodes[1 - at].id;
-            world.deliver(at, ControlInput::Linked { peer, is_linked: true });
+            world.deliver(node_index, ControlInput::Topology { topology: Box::new(topology), ring });
+            let peer = world.nodes[1 - node_index].id;
+            world.deliver(node_index, ControlInput::LinkChanged { peer, is_linked: true });
         }
         world
     }
 
-    fn deliver(&mut self, at: usize, input: ControlInput) {
+    fn deliver(&mut self, node_index: usize, input: ControlInput) {
         self.steps += 1;
         let mut effects = Vec::new();
         let context = context(self.now_ms, self.settings);
-        self.nodes[at].core.step(&context, input, &mut effects);
+        self.nodes[node_index].core.step(&context, input, &mut effects);
         for effect in effects {
             match effect {
                 ControlEffect::Send { to, bytes } => {
-                    assert_eq!(to, self.nodes[1 - at].id);
-                    self.deliver(1 - at, ControlInput::Message { from: self.nodes[at].id, bytes });
+                    assert_eq!(to, self.nodes[1 - node_index].id);
+                    self.deliver(
+                        1 - node_index,
+                        ControlInput::Message { from: self.nodes[node_index].id, bytes },
+                    );
                 }
                 ControlEffect::Job(job) => {
-                    let done = job.run(&self.nodes[at].store);
-                    self.deliver(at, ControlInput::JobDone { result: done, elapsed: self.job_duration });
+                    let result = job.run(&self.nodes[node_index].store);
+                    self.deliver(node_index, ControlInput::JobDone { result, elapsed: self.job_duration });
                 }
-                effect => self.nodes[at].emitted.push(effect),
+                effect => self.nodes[node_index].emitted.push(effect),
             }
         }
     }
@@ -120,20 +123,20 @@ impl World {
     fn run_for(&mut self, ms: u64) {
         let end = self.now_ms + ms;
         loop {
-            let (at, next) = (0..2)
-                .map(|at| (at, self.nodes[at].core.next_deadline().0.div_ceil(1_000)))
+            let (node_index, next) = (0..2)
+                .map(|node_index| (node_index, self.nodes[node_index].core.next_deadline().0.div_ceil(1_000)))
                 .min_by_key(|(_, next)| *next)
                 .unwrap();
             if next > end {
                 return self.now_ms = end;
             }
             self.now_ms = next.max(self.now_ms);
-            self.deliver(at, ControlInput::Tick);
+            self.deliver(node_index, ControlInput::Tick);
         }
     }
 
-    fn set(&self, at: usize, key: &str) {
-        let store = &self.nodes[at].store;
+    fn set(&self, node_index: usize, key: &str) {
+        let store = &self.nodes[node_index].store;
         let mut batch = store.batch();
         let version = Version { hlc: Hlc::from_millis(WALL_MS), node: 1 };
         let (key, body) = (KeyRef::new(0, key.as_bytes()), Body::Value(b"value"));
@@ -141,8 +144,8 @@ impl World {
         store.commit(&mut batch).unwrap();
     }
 
-    fn has(&self, at: usize, key: &str) -> bool {
-        !self.nodes[at].store.read(KeyRef::new(0, key.as_bytes())).unwrap().is_absent()
+    fn has_key(&self, node_index: usize, key: &str) -> bool {
+        !self.nodes[node_index].store.read(KeyRef::new(0, key.as_bytes())).unwrap().is_absent()
     }
 }
 
@@ -161,10 +164,10 @@ fn peers_mark_each_other_up_and_replicas_converge() {
     let mut world = World::new();
     (0..50).for_each(|key| world.set(key % 2, &format!("key-{key}")));
     world.run_for(30_000);
-    for at in 0..2 {
-        let status = world.nodes[at].core.status(context(world.now_ms, world.settings).now);
-        assert_eq!(status.peer(world.nodes[1 - at].id).unwrap().liveness, Liveness::Up);
-        assert!((0..50).all(|key| world.has(at, &format!("key-{key}"))), "{status:?}");
+    for node_index in 0..2 {
+        let status = world.nodes[node_index].core.status(context(world.now_ms, world.settings).now);
+        assert_eq!(status.peer(world.nodes[1 - node_index].id).unwrap().liveness, Liveness::Up);
+        assert!((0..50).all(|key| world.has_key(node_index, &format!("key-{key}"))), "{status:?}");
     }
 }
 
@@ -174,21 +177,21 @@ fn slow_anti_entropy_steps_are_throttled() {
         let mut world = World::new();
         world.job_duration = job_duration;
         (0..400).for_each(|key| world.set(key % 2, &format!("key-{key}")));
-        while !(0..400).all(|key| world.has(0, &format!("key-{key}"))) {
+        while !(0..400).all(|key| world.has_key(0, &format!("key-{key}"))) {
             world.run_for(100);
             assert!(world.now_ms < 600_000);
         }
         world.now_ms
     };
-    let (quick, slow) = (converged_after(Duration::ZERO), converged_after(Duration::from_secs(1)));
-    assert!(slow > quick + 4_000, "{quick} {slow}");
+    let (fast, slow) = (converged_after(Duration::ZERO), converged_after(Duration::from_secs(1)));
+    assert!(slow > fast + 4_000, "{fast} {slow}");
 }
 
 #[test]
 fn a_hint_is_replayed_once_its_target_is_connected() {
     let mut world = World::new();
     let (target, store) = (world.nodes[1].id, Arc::clone(&world.nodes[0].store));
-    world.deliver(0, ControlInput::Linked { peer: target, is_linked: false });
+    world.deliver(0, ControlInput::LinkChanged { peer: target, is_linked: false });
     let mut batch = store.batch();
     let missed = Version { hlc: Hlc::from_millis(WALL_MS), node: 1 };
     assert!(store.hint(&mut batch, target.0, KeyRef::new(0, b"key"), missed));
@@ -199,7 +202,7 @@ fn a_hint_is_replayed_once_its_target_is_connected() {
     };
     world.run_for(20_000);
     assert!(!is_replayed(&world));
-    world.deliver(0, ControlInput::Linked { peer: target, is_linked: true });
+    world.deliver(0, ControlInput::LinkChanged { peer: target, is_linked: true });
     world.run_for(20_000);
     assert!(is_replayed(&world));
 }
@@ -221,15 +224,15 @@ fn a_node_with_a_wrong_clock_uses_the_cluster_time_from_its_first_timestamp() {
     let (topology, peer) = (Box::new(topology()), NodeId(2));
     let ring = topology.plan.rings().joint;
     let wall_us = (WALL_MS + 30_000) * 1_000;
-    let reading = ClockReading { wall_us, time_us: Some(wall_us) };
+    let reading = ClockReading { wall_us, agreed_time_us: Some(wall_us) };
     core.step(&an_hour_ahead(0), ControlInput::Topology { topology, ring }, &mut effects);
-    core.step(&an_hour_ahead(0), ControlInput::Linked { peer, is_linked: true }, &mut effects);
+    core.step(&an_hour_ahead(0), ControlInput::LinkChanged { peer, is_linked: true }, &mut effects);
     assert!(!clock.is_trusted());
-    let input = ControlInput::Clock { peer, sent_at: MonoMicros(29_999_900), reading, hlc: Hlc::ZERO };
+    let input = ControlInput::ClockReading { peer, sent_at: MonoMicros(29_999_900), reading, hlc: Hlc::ZERO };
     core.step(&an_hour_ahead(30_000), input, &mut effects);
     assert!(clock.is_trusted());
-    let stamped = clock.now().millis();
-    assert!((WALL_MS..WALL_MS + 31_000).contains(&stamped), "{stamped}");
+    let hlc_ms = clock.now().millis();
+    assert!((WALL_MS..WALL_MS + 31_000).contains(&hlc_ms), "{hlc_ms}");
 }
 
 #[test]
@@ -279,7 +282,7 @@ fn a_restarted_node_is_marked_up_as_soon_as_it_connects() {
     core.step(&restarted, ControlInput::Topology { topology, ring }, &mut Vec::new());
     core.step(&restarted, ControlInput::Tick, &mut Vec::new());
     let mut effects = Vec::new();
-    core.step(&restarted, ControlInput::Linked { peer, is_linked: true }, &mut effects);
+    core.step(&restarted, ControlInput::LinkChanged { peer, is_linked: true }, &mut effects);
     forward(&mut world, effects);
     assert!(world.nodes[1].core.is_available(id));
 }

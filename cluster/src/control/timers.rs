@@ -30,13 +30,13 @@ pub(super) enum Task {
     RetentionFloor,
     MemberExpiry,
     /// Key counting.
-    Count,
+    CountKeys,
     /// Salvage of corrupt files.
     Salvage,
     /// Reclaiming space on a full disk.
-    Reclaim,
+    ReclaimSpace,
     /// Ring transitions (rebalancing).
-    Ring,
+    RingTransition,
     /// Invalidation of client-side caches.
     Tracking,
 }
@@ -60,21 +60,21 @@ impl Timers {
             Task::TombstoneGc,
             Task::RetentionFloor,
             Task::MemberExpiry,
-            Task::Count,
+            Task::CountKeys,
             Task::Salvage,
-            Task::Reclaim,
-            Task::Ring,
+            Task::ReclaimSpace,
+            Task::RingTransition,
             Task::Tracking,
         ];
         Timers(tasks.map(|task| (task, now)).into())
     }
 
-    pub(super) fn due(&self, now: MonoMicros) -> Option<Task> {
+    pub(super) fn next_due_task(&self, now: MonoMicros) -> Option<Task> {
         self.0.iter().find(|(_, deadline)| **deadline <= now).map(|(task, _)| *task)
     }
 
     /// The earliest deadline of any task.
-    pub(super) fn next(&self) -> MonoMicros {
+    pub(super) fn next_deadline(&self) -> MonoMicros {
         self.0.values().copied().min().unwrap_or(MonoMicros(u64::MAX))
     }
 
@@ -85,8 +85,8 @@ impl Timers {
 
     /// Schedules `task` for `deadline`, unless it is already due earlier.
     pub(super) fn schedule(&mut self, task: Task, deadline: MonoMicros) {
-        let due = self.0.entry(task).or_insert(deadline);
-        *due = deadline.min(*due);
+        let scheduled = self.0.entry(task).or_insert(deadline);
+        *scheduled = deadline.min(*scheduled);
     }
 
     /// Schedules `task` after a short batching delay, since more input for it may follow.

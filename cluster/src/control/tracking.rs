@@ -20,12 +20,12 @@ use crate::time::MonoMicros;
 use crate::tracking::WriteNotifications;
 
 /// Number of polls per staleness bound.
-const POLLS_PER_BOUND: u32 = 20;
+const POLLS_PER_STALENESS_BOUND: u32 = 20;
 
 /// State of the polling for changed keys. See the [module](self).
 #[derive(Debug, Default)]
 pub(super) struct Tracking {
-    is_on: bool,
+    is_enabled: bool,
     /// Sequence number of the first local change that has not been reported.
     next_local_change: u64,
     members: BTreeMap<NodeId, PollState>,
@@ -41,7 +41,7 @@ struct PollState {
     /// When the last answered poll was sent. All changes up to that time are known.
     complete_as_of: Option<MonoMicros>,
     process: u64,
-    next: u64,
+    next_change: u64,
 }
 
 impl Tracking {
@@ -54,8 +54,8 @@ impl Tracking {
 impl Control {
     /// Starts polling if clients have begun to track keys.
     pub(super) fn start_tracking_if_needed(&mut self, context: &ControlContext) {
-        if context.are_keys_tracked && !self.tracking.is_on {
-            self.tracking.is_on = true;
+        if context.are_keys_tracked && !self.tracking.is_enabled {
+            self.tracking.is_enabled = true;
             self.timers.schedule(Task::Tracking, context.now.mono);
         }
     }
@@ -67,7 +67,7 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) -> MonoMicros {
         if !context.are_keys_tracked {
-            if std::mem::take(&mut self.tracking).is_on {
+            if std::mem::take(&mut self.tracking).is_enabled {
                 effects.push(ControlEffect::Invalidate(WriteNotifications {
                     changes: None,
                     is_up_to_date: false,
@@ -75,9 +75,9 @@ impl Control {
             }
             return NEVER;
         }
-        let (now, staleness) = (context.now.mono, context.settings.staleness);
+        let (now, staleness) = (context.now.mono, context.settings.tracking_staleness);
         // The last quarter of the bound is reserved for notifying the clients.
-        let (pause, timeout) = (staleness / POLLS_PER_BOUND, staleness * 3 / 4);
+        let (poll_interval, timeout) = (staleness / POLLS_PER_STALENESS_BOUND, staleness * 3 / 4);
         let members: Vec<NodeId> = self
             .topology
             .iter()
@@ -86,22 +86,26 @@ impl Control {
             .collect();
         let is_polled =
             |id: &NodeId| *id != self.options.node && !self.peers.get(id).is_some_and(|peer| peer.is_down);
-        let before = std::mem::take(&mut self.tracking.members);
+        let previous = std::mem::take(&mut self.tracking.members);
         for id in members.into_iter().filter(is_polled) {
-            let mut member = before.get(&id).copied().unwrap_or_default();
+            let mut member = previous.get(&id).copied().unwrap_or_default();
             // Retry, since the reply may have been lost.
             if member.sent_at.is_none_or(|at| now.since(at) >= timeout / 4) {
                 member.sent_at = Some(now);
-                let request =
-                    Message::ChangesRequest { requested_at: now, process: member.process, from: member.next };
+                let request = Message::ChangesRequest {
+                    requested_at: now,
+                    process: member.process,
+                    from: member.next_change,
+                };
                 effects.push(send(id, &request));
             }
             self.tracking.members.insert(id, member);
         }
-        let KeyChanges { next, changes: known } = self.store.changes_since(self.tracking.next_local_change);
-        self.tracking.next_local_change = next;
-        self.emit_invalidation(now, timeout, known, effects);
-        now + pause
+        let KeyChanges { next: next_change, changes: changed_keys } =
+            self.store.changes_since(self.tracking.next_local_change);
+        self.tracking.next_local_change = next_change;
+        self.emit_invalidation(now, timeout, changed_keys, effects);
+        now + poll_interval
     }
 
     /// Replies to a member's poll with the local changes.
@@ -128,9 +132,14 @@ impl Control {
         // Ignore replies to earlier polls: the reply to the current poll repeats their changes.
         let member = self.tracking.members.get_mut(&from).filter(|member| member.sent_at == Some(sent_at));
         let Some(member) = member else { return };
-        let KeyChanges { next, changes: known } = changes;
-        *member = PollState { sent_at: None, complete_as_of: Some(sent_at), process, next };
-        self.emit_invalidation(context.now.mono, context.settings.staleness * 3 / 4, known, effects);
+        let KeyChanges { next: next_change, changes: changed_keys } = changes;
+        *member = PollState { sent_at: None, complete_as_of: Some(sent_at), process, next_change };
+        self.emit_invalidation(
+            context.now.mono,
+            context.settings.tracking_staleness * 3 / 4,
+            changed_keys,
+            effects,
+        );
     }
 
     fn emit_invalidation(

@@ -13,7 +13,7 @@ use super::context::Context;
 use super::locks::{LockRequest, LockResult, WaitPolicy};
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::shell::{LinkId, OpId, ReadMode, Shell, Ticket};
-use crate::level::{Consistency, Quorums};
+use crate::level::{Consistency, QuorumMode};
 use crate::message::{CasMode, Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::time::Now;
@@ -38,8 +38,8 @@ impl Coordinator {
         let replicas = self.env.ring.replicas(row.key.slot());
         let index = replicas.iter().position(|&replica| replica == primary).unwrap_or(replicas.len());
         let is_two_phase = mode == CasMode::Prepare;
-        let waits = if mode == CasMode::Resolve { WaitPolicy::Any } else { WaitPolicy::LowerPriority };
-        let lock_request = LockRequest::for_rmw(primary, index, waits);
+        let wait_policy = if mode == CasMode::Resolve { WaitPolicy::Any } else { WaitPolicy::LowerPriority };
+        let lock_request = LockRequest::for_rmw(primary, index, wait_policy);
         let (op, key_hash) = (self.operations.next_id(), row.key.hash64());
         let lock = if self.overload_error().is_some() {
             LockResult::Rejected
@@ -70,7 +70,9 @@ impl Coordinator {
         }
         let value = match row.body {
             Body::Value(value) => OwnedBody::String(shell.retain_value(value), None),
-            Body::ValueWithEncoding(form, value) => OwnedBody::String(shell.retain_value(value), Some(form)),
+            Body::ValueWithEncoding(encoding, value) => {
+                OwnedBody::String(shell.retain_value(value), Some(encoding))
+            }
             Body::Tombstone => OwnedBody::Fixed(Body::Tombstone),
             Body::Counter { base, sum } => OwnedBody::Fixed(Body::Counter { base, sum }),
             Body::Siblings { base, set } => OwnedBody::Siblings(base, shell.retain_value(set)),
@@ -149,10 +151,10 @@ pub(super) struct CasCondition {
     requested_at: Hlc,
     /// The expected digest: that of the record from which the primary computed the row.
     expected_digest: u64,
-    quorums: Quorums,
+    quorum_mode: QuorumMode,
     /// Whether the row is newer than every in-doubt RMW of the key. If not, the CAS fails and the primary
     /// retries with a later version.
-    is_newest: bool,
+    is_newer_than_in_doubt: bool,
 }
 
 impl CasCondition {
@@ -160,9 +162,9 @@ impl CasCondition {
         version: Version,
         requested_at: Hlc,
         expected_digest: u64,
-        quorums: Quorums,
+        quorum_mode: QuorumMode,
     ) -> CasCondition {
-        CasCondition { version, requested_at, expected_digest, quorums, is_newest: false }
+        CasCondition { version, requested_at, expected_digest, quorum_mode, is_newer_than_in_doubt: false }
     }
 
     /// Compares the local record with the request that arrived over `link`.
@@ -173,10 +175,12 @@ impl CasCondition {
             cx.shell.respond(link, &Message::Failover { key_hash, requested_at });
             return Comparison::Conflict;
         }
-        if let Some(reason) = cx.env.config.transactions.conflict(key_hash, true, self.quorums, cx.now.mono) {
+        if let Some(reason) =
+            cx.env.config.transactions.conflict(key_hash, true, self.quorum_mode, cx.now.mono)
+        {
             return if reason == Reason::InDoubt { Comparison::InDoubt } else { Comparison::Conflict };
         }
-        self.is_newest = cx.shell.begin_rmw(cx.key, self.version);
+        self.is_newer_than_in_doubt = cx.shell.begin_rmw(cx.key, self.version);
         cx.read_local(READING, ReadMode::Versions, Consistency::One)
             .map_or(Comparison::Pending, |record| self.compare(&record))
     }
@@ -184,7 +188,7 @@ impl CasCondition {
     fn compare(self, record: &Record) -> Comparison {
         match () {
             () if record.newest_version() == self.version => Comparison::AlreadyStored,
-            () if self.is_newest && record.digest() == self.expected_digest => Comparison::Match,
+            () if self.is_newer_than_in_doubt && record.digest() == self.expected_digest => Comparison::Match,
             () => Comparison::Conflict,
         }
     }
@@ -260,7 +264,7 @@ impl CasReplicaOp {
     fn store(&mut self, cx: &mut Context<'_>) -> Action {
         self.phase = Phase::Storing;
         let body = match &self.value {
-            OwnedBody::String(value, form) => Body::string(value, *form),
+            OwnedBody::String(value, encoding) => Body::string(value, *encoding),
             OwnedBody::Siblings(base, set) => Body::Siblings { base: *base, set },
             OwnedBody::Fixed(body) => *body,
         };

@@ -12,7 +12,7 @@ use super::replicas::Replicas;
 use super::shell::{OpId, ReadMode, Shell, Ticket};
 use super::statistics::Statistics;
 use super::timers::Timers;
-use super::transaction::{Housekeeping, TransactionTable};
+use super::transaction::{TransactionTable, WorkerTransactionState};
 use crate::actor::Actor;
 use crate::clock::HybridClock;
 use crate::gossip::StoreHealth;
@@ -97,16 +97,16 @@ pub(crate) struct Environment {
     /// The epoch since which requests have been routed by `ring`.
     pub(crate) epoch: u64,
     /// Peer requests routed by an earlier epoch than this are rejected.
-    pub(crate) fence: u64,
+    pub(crate) fence_epoch: u64,
     /// The previous ring. Peers may route requests by it until its epoch is fenced.
     pub(crate) former_ring: Option<Arc<Ring>>,
     /// The state of the local store. A failed store counts toward no quorum, and fallbacks replace it.
-    pub(crate) store: StoreHealth,
+    pub(crate) store_health: StoreHealth,
     pub(crate) peers: Peers,
     pub(crate) latency: LatencyEstimator,
     pub(crate) timers: Timers,
     pub(crate) statistics: Statistics,
-    pub(crate) housekeeping: Housekeeping,
+    pub(crate) transaction_state: WorkerTransactionState,
     /// The last RMW that waits for each key's lock, by key hash. Later RMWs may [join](super::rmw) its
     /// group.
     pub(crate) open_groups: HashTable<(u64, OpId)>,
@@ -130,13 +130,13 @@ impl Environment {
             clock,
             ring,
             epoch: 0,
-            fence: 0,
+            fence_epoch: 0,
             former_ring: None,
-            store: StoreHealth::Healthy,
+            store_health: StoreHealth::Healthy,
             peers: Peers::default(),
             latency: LatencyEstimator::default(),
             statistics: Statistics::default(),
-            housekeeping: Housekeeping::default(),
+            transaction_state: WorkerTransactionState::default(),
             open_groups: HashTable::new(),
             group_outcomes: Vec::new(),
         };
@@ -270,6 +270,6 @@ impl<'a> Context<'a> {
     pub(crate) fn schedule_hedge(&mut self) {
         let micros = self.env.latency.p99().unwrap_or(HEDGE_DELAY_US_DEFAULT);
         let delay = Duration::from_micros(micros.clamp(HEDGE_DELAY_US_MIN, HEDGE_DELAY_US_MAX));
-        self.env.timers.slow.push_back((self.now.mono + delay, self.op));
+        self.env.timers.hedges.push_back((self.now.mono + delay, self.op));
     }
 }

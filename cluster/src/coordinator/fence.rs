@@ -24,9 +24,9 @@ pub(crate) struct Routing {
     /// Every operation in flight began in this epoch or a later one.
     routed_epoch: u64,
     /// The generation of the last operation that began before the current epoch.
-    last_old_operation: u32,
+    last_old_generation: u32,
     /// The peers to which `routed_epoch` has yet to be announced, and the time of the next attempt.
-    unannounced: Vec<NodeId>,
+    peers_to_notify: Vec<NodeId>,
     retry_at: MonoMicros,
     /// The epochs that peer workers have announced, sorted by the link that carries their requests.
     announced: Vec<(LinkId, u64)>,
@@ -37,7 +37,7 @@ impl Coordinator {
     /// that the previous process may have set. Must be called before any link is up.
     pub fn resume_at_epoch(&mut self, epoch: u64) {
         // No epoch precedes the first, so there is nothing to fence.
-        (self.env.epoch, self.env.fence) = (epoch, if epoch > 1 { epoch } else { 0 });
+        (self.env.epoch, self.env.fence_epoch) = (epoch, if epoch > 1 { epoch } else { 0 });
         self.routing = Routing { routed_epoch: epoch, ..Routing::default() };
     }
 
@@ -49,7 +49,7 @@ impl Coordinator {
         if routed_since > self.env.epoch {
             self.env.former_ring = Some(former);
             self.env.epoch = routed_since;
-            self.routing.last_old_operation = self.operations.last_number();
+            self.routing.last_old_generation = self.operations.last_generation();
         }
     }
 
@@ -64,8 +64,8 @@ impl Coordinator {
         {
             return false;
         }
-        self.env.fence = self.env.fence.max(epoch);
-        if self.env.fence >= self.env.epoch {
+        self.env.fence_epoch = self.env.fence_epoch.max(epoch);
+        if self.env.fence_epoch >= self.env.epoch {
             self.env.former_ring = None;
         }
         !self.env.config.transactions.has_intent_before(epoch)
@@ -87,43 +87,43 @@ impl Coordinator {
 
     /// Announces the current epoch to peers once all operations of earlier epochs have ended.
     pub(super) fn announce_epoch(&mut self, shell: &mut dyn Shell, now: MonoMicros) {
-        let (epoch, Routing { routed_epoch, last_old_operation, .. }) = (self.env.epoch, &self.routing);
-        let (routed_epoch, last_old_operation) = (*routed_epoch, *last_old_operation);
-        if routed_epoch == epoch && self.routing.unannounced.is_empty() {
+        let (epoch, Routing { routed_epoch, last_old_generation, .. }) = (self.env.epoch, &self.routing);
+        let (routed_epoch, last_old_generation) = (*routed_epoch, *last_old_generation);
+        if routed_epoch == epoch && self.routing.peers_to_notify.is_empty() {
             return;
         }
         self.routing.retry_at = now + RETRY_DELAY;
-        if routed_epoch < epoch && !self.operations.has_any_up_to(last_old_operation) {
+        if routed_epoch < epoch && !self.operations.has_any_up_to(last_old_generation) {
             self.routing.routed_epoch = epoch;
-            self.routing.unannounced.clone_from(&self.env.peers.linked);
+            self.routing.peers_to_notify.clone_from(&self.env.peers.linked);
         }
-        if !self.routing.unannounced.is_empty() {
+        if !self.routing.peers_to_notify.is_empty() {
             let message = Message::RoutingEpoch { epoch: self.routing.routed_epoch };
-            self.routing.unannounced.retain(|&peer| !shell.send(peer, &message));
+            self.routing.peers_to_notify.retain(|&peer| !shell.send(peer, &message));
         }
     }
 
     /// The time of the next announcement attempt, if one is pending.
     pub(super) fn next_announcement(&self) -> Option<MonoMicros> {
-        let Routing { routed_epoch, unannounced, retry_at, .. } = &self.routing;
-        (*routed_epoch < self.env.epoch || !unannounced.is_empty()).then_some(*retry_at)
+        let Routing { routed_epoch, peers_to_notify, retry_at, .. } = &self.routing;
+        (*routed_epoch < self.env.epoch || !peers_to_notify.is_empty()).then_some(*retry_at)
     }
 
     /// Announces the epoch on a new link to `peer`, before any request is sent on it.
     pub(super) fn announce_epoch_to(&mut self, shell: &mut dyn Shell, peer: NodeId) {
         let message = Message::RoutingEpoch { epoch: self.routing.routed_epoch };
         if self.env.epoch > 0 && !shell.send(peer, &message) {
-            self.routing.unannounced.push(peer);
+            self.routing.peers_to_notify.push(peer);
         }
     }
 
     pub(super) fn cancel_announcement(&mut self, peer: NodeId) {
-        self.routing.unannounced.retain(|&unannounced| unannounced != peer);
+        self.routing.peers_to_notify.retain(|&other| other != peer);
     }
 
     /// Whether the fence rejects the requests that arrive on `link`.
     pub(super) fn is_fenced(&self, link: LinkId) -> bool {
-        let (announced, fence) = (&self.routing.announced, &self.env.fence);
+        let (announced, fence) = (&self.routing.announced, &self.env.fence_epoch);
         let announced = || {
             announced
                 .binary_search_by_key(&link, |&(known_link, _)| known_link)

@@ -23,7 +23,7 @@ use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::time::Now;
-use crate::topology::Databases;
+use crate::topology::DatabaseRange;
 
 impl Coordinator {
     /// Deletes every key of `databases` by storing a flush version. Only members count toward the level,
@@ -33,7 +33,7 @@ impl Coordinator {
         shell: &mut dyn Shell,
         now: Now,
         tag: Tag,
-        databases: Databases,
+        databases: DatabaseRange,
         level: impl Into<Level>,
     ) {
         let level = level.into().consistency;
@@ -63,7 +63,7 @@ const FLUSHING: u8 = 2;
 
 #[derive(Debug)]
 pub(crate) struct FlushOp {
-    databases: Databases,
+    databases: DatabaseRange,
     level: Consistency,
     round: u8,
     needed: usize,

@@ -19,7 +19,7 @@ use super::Coordinator;
 use super::context::Environment;
 use super::replicas::Replicas;
 use crate::gossip::HintTargetSet;
-use crate::level::Quorums;
+use crate::level::QuorumMode;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
@@ -59,9 +59,11 @@ impl HintHolders {
 
 impl Environment {
     /// For a read of `key`, marks the stale owners among `replicas` and adds their hint holders.
-    pub(crate) fn add_hint_holders(&self, replicas: &mut Replicas, key: KeyRef<'_>, quorums: Quorums) {
+    pub(crate) fn add_hint_holders(&self, replicas: &mut Replicas, key: KeyRef<'_>, quorum_mode: QuorumMode) {
         let hint_holders = &self.peers.hint_holders;
-        if hint_holders.known.is_empty() && hint_holders.returned.is_empty() || quorums == Quorums::Strict {
+        if hint_holders.known.is_empty() && hint_holders.returned.is_empty()
+            || quorum_mode == QuorumMode::Strict
+        {
             return;
         }
         for node in self.ring.fallbacks(key.slot()).take(FALLBACKS_MAX) {

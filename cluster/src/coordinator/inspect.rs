@@ -6,7 +6,7 @@ use super::Coordinator;
 use super::context::Context;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::shell::{ReadMode, Shell, Tag};
-use crate::level::{Consistency, Quorums};
+use crate::level::{Consistency, QuorumMode};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome, ReplicaState};
@@ -14,7 +14,7 @@ use crate::time::Now;
 
 impl Coordinator {
     /// Reads the record of `key` from every replica. Ends in [`Outcome::Replicas`].
-    pub fn replicas(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
+    pub fn inspect_replicas(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
         let inspect = AnyOperation::Inspect(Box::default());
         self.begin(shell, now, Origin::admin(tag, Consistency::One), key, inspect);
     }
@@ -44,7 +44,7 @@ impl Operation for InspectOp {
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         let (key, request, level) = (cx.key, cx.op.request(0), Consistency::One.into());
-        let replicas = cx.env.replicas(key, Quorums::Strict).with_full_owners();
+        let replicas = cx.env.replicas(key, QuorumMode::Strict).with_full_owners();
         for (index, node) in replicas.iter() {
             let state = if cx.is_self(node) {
                 cx.read_local(0, ReadMode::Record, level).map(ReplicaState::Record)

@@ -87,7 +87,7 @@ impl Ledger {
 
     /// The lowest count among the entries `first..=last`, and whether any of them is open. `current_count`
     /// returns the count of an open entry. `None` if the ledger has no such entries.
-    fn lowest(&self, first: u64, last: u64, current: impl Fn(OpId) -> u8) -> Option<(u8, bool)> {
+    fn lowest_count(&self, first: u64, last: u64, current_count: impl Fn(OpId) -> u8) -> Option<(u8, bool)> {
         if first > last || last >= self.end() {
             return None;
         }
@@ -99,7 +99,7 @@ impl Ledger {
         let runs = self.runs.range(skipped..).take_while(|run| run.first <= last);
         let index = |number: u64| usize::try_from(number.saturating_sub(self.window_start)).ok();
         let entries = self.window.range(index(first)?..index(last + 1)?);
-        let entries = entries.map(|entry| (entry.op.map_or(entry.acked, &current), entry.op.is_some()));
+        let entries = entries.map(|entry| (entry.op.map_or(entry.acked, &current_count), entry.op.is_some()));
         runs.map(|run| (run.acked, false)).chain(entries).reduce(|a, b| (a.0.min(b.0), a.1 || b.1))
     }
 }
@@ -108,14 +108,14 @@ impl Coordinator {
     /// Returns `receipt` with the current count, which is never lower. A receipt of another ledger, such as
     /// one from before a restart, becomes final with the count that it has.
     #[must_use]
-    pub fn refresh(&self, receipt: Receipt) -> Receipt {
-        let current = |op| {
+    pub fn refresh_receipt(&self, receipt: Receipt) -> Receipt {
+        let current_count = |op| {
             let in_flight =
                 self.operations.get(op).expect("an entry is closed when its operation is removed");
-            count(&in_flight.operation).expect("an operation with an entry has written")
+            ack_count(&in_flight.operation).expect("an operation with an entry has written")
         };
         let range = receipt.pending.filter(|range| range.ledger == self.ledger_id());
-        match range.and_then(|range| self.ledger.lowest(range.first, range.last, current)) {
+        match range.and_then(|range| self.ledger.lowest_count(range.first, range.last, current_count)) {
             Some((acked, is_open)) => {
                 Receipt { acked: acked.max(receipt.acked), pending: range.filter(|_| is_open) }
             }
@@ -136,7 +136,7 @@ impl Coordinator {
         if let AnyOperation::Forward(forward) = &in_flight.operation {
             return forward.receipt;
         }
-        let acked = count(&in_flight.operation)?;
+        let acked = ack_count(&in_flight.operation)?;
         in_flight.ledger_entry = keeps_counting.then(|| self.ledger.open(op, acked));
         let pending =
             in_flight.ledger_entry.map(|number| LedgerRange { ledger, first: number, last: number });
@@ -145,11 +145,11 @@ impl Coordinator {
 
     /// Records the final count of `operation`, which has the entry `number` and is being removed.
     pub(super) fn close_ledger_entry(&mut self, number: u64, operation: &AnyOperation) {
-        self.ledger.close(number, count(operation).expect("an operation with an entry has written"));
+        self.ledger.close(number, ack_count(operation).expect("an operation with an entry has written"));
     }
 }
 
-fn count(operation: &AnyOperation) -> Option<u8> {
+fn ack_count(operation: &AnyOperation) -> Option<u8> {
     operation.acknowledged().map(|acked| u8::try_from(acked).unwrap_or(u8::MAX))
 }
 
@@ -167,8 +167,8 @@ mod tests {
     use super::*;
 
     /// Queries `ledger` as if every open entry had two acknowledgments.
-    fn lowest(ledger: &Ledger, first: u64, last: u64) -> Option<(u8, bool)> {
-        ledger.lowest(first, last, |_| 2)
+    fn lowest_count(ledger: &Ledger, first: u64, last: u64) -> Option<(u8, bool)> {
+        ledger.lowest_count(first, last, |_| 2)
     }
 
     fn add(ledger: &mut Ledger, acked: u8) -> u64 {
@@ -191,11 +191,15 @@ mod tests {
         for last in 0..counts.len() {
             for first in 0..=last {
                 let expected = (*counts[first..=last].iter().min().unwrap(), (first..=last).contains(&open));
-                assert_eq!(lowest(&ledger, first as u64, last as u64), Some(expected), "{first}..={last}");
+                assert_eq!(
+                    lowest_count(&ledger, first as u64, last as u64),
+                    Some(expected),
+                    "{first}..={last}"
+                );
             }
         }
-        assert_eq!(lowest(&ledger, 3, 11), None);
-        assert_eq!(lowest(&ledger, 0, u64::MAX), None);
+        assert_eq!(lowest_count(&ledger, 3, 11), None);
+        assert_eq!(lowest_count(&ledger, 0, u64::MAX), None);
     }
 
     #[test]
@@ -203,7 +207,7 @@ mod tests {
         let mut ledger = Ledger::default();
         (0..100_000).for_each(|_| _ = add(&mut ledger, 3));
         assert_eq!((ledger.runs.len(), ledger.window.len()), (1, 0));
-        assert_eq!(lowest(&ledger, 0, 0), Some((3, false)));
+        assert_eq!(lowest_count(&ledger, 0, 0), Some((3, false)));
     }
 
     #[test]
@@ -216,9 +220,9 @@ mod tests {
         }
         ledger.close(stuck, 3);
         assert_eq!((ledger.runs.len(), ledger.window.len()), (RUNS_MAX, 0));
-        assert_eq!(lowest(&ledger, 2, 2), Some((1, false)));
+        assert_eq!(lowest_count(&ledger, 2, 2), Some((1, false)));
         let last = ledger.end() - 1;
-        assert_eq!(lowest(&ledger, last, last), Some((3, false)));
-        assert_eq!(lowest(&ledger, last - 1, last - 1), Some((2, false)));
+        assert_eq!(lowest_count(&ledger, last, last), Some((3, false)));
+        assert_eq!(lowest_count(&ledger, last - 1, last - 1), Some((2, false)));
     }
 }

@@ -57,7 +57,7 @@ pub enum LockResult {
 #[derive(Debug)]
 pub struct LockedKey<W> {
     /// The rank of the lock holder.
-    holder: Version,
+    holder_rank: Version,
     waiters: VecDeque<(Version, W)>,
 }
 
@@ -65,13 +65,13 @@ impl<W> LockedKey<W> {
     /// Locks a free key for `request`.
     #[must_use]
     pub fn new(request: LockRequest) -> LockedKey<W> {
-        LockedKey { holder: request.rank, waiters: VecDeque::new() }
+        LockedKey { holder_rank: request.rank, waiters: VecDeque::new() }
     }
 
     /// Queues `waiter` if its `request` permits waiting.
     pub fn queue(&mut self, request: LockRequest, waiter: W) -> LockResult {
         let LockRequest { rank, wait_policy } = request;
-        let mut others = std::iter::once(self.holder).chain(self.waiters.iter().map(|(rank, _)| *rank));
+        let mut others = std::iter::once(self.holder_rank).chain(self.waiters.iter().map(|(rank, _)| *rank));
         let may_wait = match wait_policy {
             WaitPolicy::Any => true,
             WaitPolicy::LowerPriority => others.all(|other| other >= rank),
@@ -91,7 +91,7 @@ impl<W> LockedKey<W> {
     #[must_use]
     pub fn release(&mut self) -> Option<W> {
         let (rank, waiter) = self.waiters.pop_front()?;
-        self.holder = rank;
+        self.holder_rank = rank;
         Some(waiter)
     }
 }

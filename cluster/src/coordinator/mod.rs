@@ -45,7 +45,7 @@ mod fence;
 mod flush;
 mod forward;
 mod hint_holders;
-mod hot;
+mod hot_keys;
 mod inspect;
 mod ledger;
 mod locks;
@@ -75,7 +75,7 @@ use std::sync::Arc;
 use gyre_storage::{KeyCount, KeysPage, Record};
 
 pub use context::CoordinatorConfig;
-pub use hot::HotKey;
+pub use hot_keys::HotKey;
 pub use locks::{LockRequest, LockResult, LockedKey, WaitPolicy};
 pub use peers::IDLE_TICK;
 pub use scan::PREFIX_END;
@@ -85,11 +85,11 @@ pub use transaction::TransactionTable;
 
 use context::Environment;
 use fence::Routing;
-use hot::HotKeys;
+use hot_keys::HotKeys;
 use ledger::Ledger;
 use operation::{Content, Operations, Response};
 use replicas::Replicas;
-use timers::Alarm;
+use timers::TimerKind;
 use transaction::Requester;
 
 use crate::clock::HybridClock;
@@ -105,7 +105,7 @@ pub struct Coordinator {
     env: Environment,
     operations: Operations,
     routing: Routing,
-    hot: HotKeys,
+    hot_keys: HotKeys,
     ledger: Ledger,
 }
 
@@ -118,7 +118,7 @@ impl Coordinator {
             env,
             operations,
             routing: Routing::default(),
-            hot: HotKeys::default(),
+            hot_keys: HotKeys::default(),
             ledger: Ledger::default(),
         }
     }
@@ -179,34 +179,46 @@ impl Coordinator {
     }
 
     /// Reports the commit result of the batch that contained the row or flush version of `ticket`.
-    pub fn applied(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, stored: Result<(), Reason>) {
+    pub fn on_applied(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        ticket: Ticket,
+        stored: Result<(), Reason>,
+    ) {
         self.on_store_result(shell, now, ticket, stored.map(|()| Content::Applied));
     }
 
     /// Like [`on_applied`](Coordinator::on_applied), for a committed string or tombstone that is superseded:
     /// an RMW with a later version, finished or in progress, may have missed it.
-    pub fn applied_superseded(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
+    pub fn on_applied_superseded(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
         self.on_store_result(shell, now, ticket, Ok(Content::Superseded { by_rmw: true }));
     }
 
     /// Delivers a record that [`Shell::read`] could not return immediately; `None` if the store failed.
-    pub fn local_record(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, record: Option<Record>) {
+    pub fn on_local_record(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        ticket: Ticket,
+        record: Option<Record>,
+    ) {
         self.on_store_result(shell, now, ticket, record.map(Content::Found).ok_or(Reason::Storage));
     }
 
     /// Reports that the key passed to [`Shell::read`] has a large collection that is not in memory, and that
     /// the read [does not wait for it to load](gyre_storage::Projection::WholeIfReady).
-    pub fn too_large(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
+    pub fn on_large_collection(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
         self.on_store_result(shell, now, ticket, Err(Reason::LargeCollection));
     }
 
     /// Delivers the result of [`Shell::scan`]; `None` if the store failed.
-    pub fn scanned(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, page: Option<KeysPage>) {
+    pub fn on_scanned(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, page: Option<KeysPage>) {
         self.on_store_result(shell, now, ticket, page.map(Content::Scanned).ok_or(Reason::Storage));
     }
 
     /// Delivers the result of [`Shell::count`], indexed by database number; `None` if the store failed.
-    pub fn counted(
+    pub fn on_counted(
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
@@ -231,7 +243,7 @@ impl Coordinator {
                 self.env.retry_deletion(now.mono, key);
             }
             Ticket::LogDeletion(_) | Ticket::Ignored => {}
-            Ticket::Transaction(id) => self.transaction_written(shell, now, id, failure),
+            Ticket::Transaction(id) => self.on_transaction_written(shell, now, id, failure),
             Ticket::Peer { link, request, reply_kind } => {
                 shell.respond(link, &serve::reply_message(request, reply_kind, content));
             }
@@ -250,7 +262,7 @@ impl Coordinator {
 
     /// Grants `op` the lock that it was waiting for. If `op` has already ended, releases the lock
     /// immediately.
-    pub fn locked(&mut self, shell: &mut dyn Shell, now: Now, op: OpId, key_hash: u64) {
+    pub fn on_locked(&mut self, shell: &mut dyn Shell, now: Now, op: OpId, key_hash: u64) {
         if self.operations.get(op).is_none() {
             return shell.unlock(key_hash);
         }
@@ -284,10 +296,10 @@ impl Coordinator {
     /// Expires the deadlines due at `now`, hedges slow reads, and detects unresponsive peers. Cheap when
     /// nothing is due.
     pub fn tick(&mut self, shell: &mut dyn Shell, now: Now) {
-        while let Some((op, alarm)) = self.next_due(now) {
-            match alarm {
-                Alarm::Slow => self.drive(shell, now, op, |operation, cx| operation.on_slow(cx)),
-                Alarm::Deadline => self.drive(shell, now, op, |operation, cx| operation.on_deadline(cx)),
+        while let Some((op, timer_kind)) = self.next_due(now) {
+            match timer_kind {
+                TimerKind::Slow => self.drive(shell, now, op, |operation, cx| operation.on_slow(cx)),
+                TimerKind::Deadline => self.drive(shell, now, op, |operation, cx| operation.on_deadline(cx)),
             }
         }
         self.env.peers.hint_holders.expire(now.mono);
@@ -297,13 +309,13 @@ impl Coordinator {
     }
 
     /// The next operation whose timer has fired.
-    fn next_due(&mut self, now: Now) -> Option<(OpId, Alarm)> {
+    fn next_due(&mut self, now: Now) -> Option<(OpId, TimerKind)> {
         let (operations, timers) = (&mut self.operations, &mut self.env.timers);
         loop {
-            let (op, alarm) = timers.pop_due(now.mono, |op| operations.get(op).is_some())?;
+            let (op, timer_kind) = timers.pop_due(now.mono, |op| operations.get(op).is_some())?;
             let in_flight = operations.get_mut(op)?;
-            if alarm == Alarm::Slow || in_flight.deadline <= now.mono {
-                return Some((op, alarm));
+            if timer_kind == TimerKind::Slow || in_flight.deadline <= now.mono {
+                return Some((op, timer_kind));
             }
             if std::mem::take(&mut in_flight.is_extended) {
                 timers.requests.extend(in_flight.deadline, op);
@@ -315,7 +327,7 @@ impl Coordinator {
     /// later one only causes delay. Returns `None` when idle; one call per [`IDLE_TICK`] then suffices.
     pub fn next_deadline(&self) -> Option<MonoMicros> {
         let env = &self.env;
-        [env.timers.next(), env.next_check(), env.housekeeping.next_deadline(), self.next_announcement()]
+        [env.timers.next(), env.next_check(), env.transaction_state.next_deadline(), self.next_announcement()]
             .into_iter()
             .flatten()
             .min()

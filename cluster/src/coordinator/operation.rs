@@ -207,7 +207,7 @@ impl AnyOperation {
         }
     }
 
-    fn get(&mut self) -> &mut dyn Operation {
+    fn as_operation(&mut self) -> &mut dyn Operation {
         match self {
             AnyOperation::Read(read) => &mut **read,
             AnyOperation::Write(write) => write,
@@ -259,13 +259,13 @@ impl Operations {
     }
 
     /// The generation of the most recently started operation. Generations increase until they wrap around.
-    pub(crate) fn last_number(&self) -> u32 {
+    pub(crate) fn last_generation(&self) -> u32 {
         self.generation
     }
 
     /// Whether any remaining operation started no later than the one with `generation`.
-    pub(crate) fn has_any_up_to(&self, number: u32) -> bool {
-        self.slab.iter().any(|(_, in_flight)| number.wrapping_sub(in_flight.generation) < u32::MAX / 2)
+    pub(crate) fn has_any_up_to(&self, generation: u32) -> bool {
+        self.slab.iter().any(|(_, in_flight)| generation.wrapping_sub(in_flight.generation) < u32::MAX / 2)
     }
 
     /// The ID that must be passed to the next [`insert`](Operations::insert).
@@ -363,13 +363,13 @@ impl Coordinator {
         let Some(in_flight) = self.operations.get_mut(op) else { return };
         let mut cx = Context::new(&mut self.env, shell, now, op, in_flight.key.key());
         cx.deadline = in_flight.deadline;
-        let action = input(in_flight.operation.get(), &mut cx);
+        let action = input(in_flight.operation.as_operation(), &mut cx);
         in_flight.deadline = cx.deadline;
-        self.conclude(shell, now, op, action);
+        self.execute_action(shell, now, op, action);
     }
 
     /// Executes the `action` that the operation `op` has returned.
-    pub(super) fn conclude(&mut self, shell: &mut dyn Shell, now: Now, op: OpId, action: Action) {
+    pub(super) fn execute_action(&mut self, shell: &mut dyn Shell, now: Now, op: OpId, action: Action) {
         match action {
             Action::Wait => {}
             Action::Finish(outcome) => {
@@ -395,7 +395,7 @@ impl Coordinator {
         let Some(in_flight) = self.operations.get_mut(op) else { return };
         assert!(!in_flight.is_in_background, "an operation reports its outcome only once");
         in_flight.is_in_background = true;
-        let (operation, origin) = (in_flight.operation.get(), in_flight.origin);
+        let (operation, origin) = (in_flight.operation.as_operation(), in_flight.origin);
         let cx = &mut Context::new(&mut self.env, shell, now, op, in_flight.key.key());
         let next = if has_capacity { operation.advance_background(cx) } else { operation.on_deadline(cx) };
         self.operations.in_background += 1;
@@ -403,7 +403,7 @@ impl Coordinator {
             let receipt = self.issue_receipt(op, matches!(next, Action::Wait));
             self.end_group(shell, now, origin, outcome, receipt);
         }
-        self.conclude(shell, now, op, next);
+        self.execute_action(shell, now, op, next);
     }
 
     fn remove(&mut self, shell: &mut dyn Shell, now: Now, op: OpId) -> Option<Origin> {
@@ -412,7 +412,7 @@ impl Coordinator {
             self.close_ledger_entry(number, &in_flight.operation);
         }
         let mut cx = Context::new(&mut self.env, shell, now, op, in_flight.key.key());
-        in_flight.operation.get().clean_up(&mut cx);
+        in_flight.operation.as_operation().clean_up(&mut cx);
         Some(in_flight.origin)
     }
 

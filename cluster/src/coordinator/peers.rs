@@ -90,7 +90,7 @@ impl Environment {
     /// unresponsive.
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         if node == self.config.node {
-            return self.store != StoreHealth::Failed;
+            return self.store_health != StoreHealth::Failed;
         }
         self.peers.live.binary_search(&node).is_ok()
     }
@@ -98,7 +98,7 @@ impl Environment {
     /// Whether the disk of `node` is known to be full.
     pub(crate) fn is_full(&self, node: NodeId) -> bool {
         if node == self.config.node {
-            return self.store == StoreHealth::Full;
+            return self.store_health == StoreHealth::Full;
         }
         self.peers.full.binary_search(&node).is_ok()
     }
@@ -140,19 +140,19 @@ impl Environment {
     }
 
     /// The time `wait` after the last check, or proportionally later if there are more than `links` links.
-    fn check_after(&self, wait: Duration, links: usize) -> MonoMicros {
+    fn check_after(&self, interval: Duration, links: usize) -> MonoMicros {
         let factor = u32::try_from(self.peers.linked.len().div_ceil(links)).unwrap_or(u32::MAX);
-        self.peers.checked_at + wait.saturating_mul(factor.max(1))
+        self.peers.checked_at + interval.saturating_mul(factor.max(1))
     }
 
     /// Whether this worker has run for long enough, since its start or its last long pause, to know which
     /// peers are down.
     pub(crate) fn is_view_settled(&self, now: MonoMicros) -> bool {
-        self.peers.settled_at.is_some_and(|at| at <= now) && !self.has_missed_events(now)
+        self.peers.settled_at.is_some_and(|at| at <= now) && !self.has_had_long_pause(now)
     }
 
     /// Whether this worker has just been paused for so long that peers may have closed their links.
-    fn has_missed_events(&self, now: MonoMicros) -> bool {
+    fn has_had_long_pause(&self, now: MonoMicros) -> bool {
         self.peers.were_all_writable && now > self.next_idle_check() + LONG_PAUSE_MIN
     }
 
@@ -162,7 +162,7 @@ impl Environment {
     /// Without a majority of real replicas, such operations are not serializable. Sloppy quorums accept that
     /// during a partition. It must not happen merely because this node has just started, or because a second
     /// replica is briefly slow.
-    pub(crate) fn premature_fallback(
+    pub(crate) fn premature_fallback_error(
         &self,
         replicas: &Replicas,
         levels: Levels,
@@ -186,15 +186,15 @@ impl Environment {
     /// Whether this worker was paused after `since`, a time at which an operation that is still in flight had
     /// already started.
     pub(crate) fn has_paused_since(&self, since: MonoMicros, now: MonoMicros) -> bool {
-        let is_pausing = |due| since <= due && now > due + PAUSE_MIN;
-        self.peers.resumed_at > since || self.next_check().is_some_and(is_pausing)
+        let is_check_overdue = |due| since <= due && now > due + PAUSE_MIN;
+        self.peers.resumed_at > since || self.next_check().is_some_and(is_check_overdue)
     }
 }
 
 impl Coordinator {
     /// Reports that this worker now has a link to `peer`.
     pub fn peer_up(&mut self, shell: &mut dyn Shell, peer: NodeId) {
-        set_member(&mut self.env.peers.linked, peer, true);
+        set_membership(&mut self.env.peers.linked, peer, true);
         self.env.update_live();
         self.announce_epoch_to(shell, peer);
     }
@@ -203,7 +203,7 @@ impl Coordinator {
     /// outstanding replies are lost. When a link is replaced, this call must precede
     /// [`peer_up`](Coordinator::peer_up).
     pub fn peer_down(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
-        if set_member(&mut self.env.peers.linked, peer, false) {
+        if set_membership(&mut self.env.peers.linked, peer, false) {
             self.cancel_announcement(peer);
             self.on_peer_activity(peer);
             self.env.update_live();
@@ -215,8 +215,8 @@ impl Coordinator {
     /// Reports that data has arrived from `peer` on this worker's link. An unresponsive peer is used again.
     /// Cheap.
     pub fn on_peer_activity(&mut self, peer: NodeId) {
-        if set_member(&mut self.env.peers.unresponsive, peer, false) {
-            set_member(&mut self.env.peers.timed_out, peer, false);
+        if set_membership(&mut self.env.peers.unresponsive, peer, false) {
+            set_membership(&mut self.env.peers.timed_out, peer, false);
             self.env.update_live();
         }
     }
@@ -224,22 +224,22 @@ impl Coordinator {
     /// Reports that the failure detector suspects `peer`, which now counts as down even if it has a link.
     /// Operations in flight continue, and still count its replies.
     pub fn suspect(&mut self, peer: NodeId) {
-        set_member(&mut self.env.peers.suspected, peer, true);
+        set_membership(&mut self.env.peers.suspected, peer, true);
         self.env.update_live();
     }
 
     /// Reports that the failure detector considers `peer` alive again. This is the initial state of every
     /// peer.
     pub fn clear_suspicion(&mut self, peer: NodeId) {
-        if set_member(&mut self.env.peers.suspected, peer, false) {
+        if set_membership(&mut self.env.peers.suspected, peer, false) {
             self.env.update_live();
         }
     }
 
     /// Sets whether the disk of `peer` is full. Such a peer receives no values, and takes part in reads and
     /// deletions only if the quorum needs it.
-    pub fn set_full(&mut self, peer: NodeId, is_full: bool) {
-        set_member(&mut self.env.peers.full, peer, is_full);
+    pub fn set_disk_full(&mut self, peer: NodeId, is_full: bool) {
+        set_membership(&mut self.env.peers.full, peer, is_full);
         self.env.update_live();
     }
 
@@ -247,8 +247,8 @@ impl Coordinator {
     /// as a replica that is down: fallbacks replace it, hints are stored for it, and the next replica is the
     /// primary for read-modify-writes. A full store still takes part in operations that need no space, if the
     /// quorum needs it.
-    pub fn set_store(&mut self, store: StoreHealth) {
-        self.env.store = store;
+    pub fn set_store_health(&mut self, store: StoreHealth) {
+        self.env.store_health = store;
         self.env.update_live();
     }
 
@@ -267,15 +267,15 @@ impl Coordinator {
     /// Checks the links for unresponsive peers, if a check is due.
     pub(super) fn check_links(&mut self, shell: &mut dyn Shell, now: Now) {
         let env = &mut self.env;
-        let regular = env.next_idle_check();
-        let due = env.next_check().unwrap_or(regular);
-        if now.mono < due.min(regular) {
+        let idle_check_at = env.next_idle_check();
+        let due = env.next_check().unwrap_or(idle_check_at);
+        if now.mono < due.min(idle_check_at) {
             return;
         }
         if now.mono > due + PAUSE_MIN {
             env.peers.resumed_at = now.mono;
         }
-        if env.peers.settled_at.is_none() || env.has_missed_events(now.mono) {
+        if env.peers.settled_at.is_none() || env.has_had_long_pause(now.mono) {
             env.peers.settled_at = Some(now.mono + VIEW_SETTLE_TIME);
         }
         (env.peers.checked_at, env.peers.were_all_writable) = (now.mono, env.peers.are_all_writable);
@@ -290,16 +290,16 @@ impl Coordinator {
         let stalled_count = stalls.iter().filter(|(_, stall)| *stall >= unresponsive_after / 2).count();
         let others_respond = stalled_count < env.peers.linked.len();
         // A peer keeps its unresponsive or timed-out state until data arrives from it.
-        let stalled_for = |timeout, known: &[NodeId]| -> Vec<NodeId> {
+        let peers_stalled_for = |timeout, already_marked: &[NodeId]| -> Vec<NodeId> {
             let has_exceeded =
-                |&&(peer, stall): &&(NodeId, Duration)| stall >= timeout || known.contains(&peer);
+                |&&(peer, stall): &&(NodeId, Duration)| stall >= timeout || already_marked.contains(&peer);
             stalls.iter().filter(has_exceeded).map(|&(peer, _)| peer).collect()
         };
-        let unresponsive = stalled_for(
+        let unresponsive = peers_stalled_for(
             if others_respond { unresponsive_after } else { timed_out_after },
             &env.peers.unresponsive,
         );
-        let timed_out = stalled_for(timed_out_after, &env.peers.timed_out);
+        let timed_out = peers_stalled_for(timed_out_after, &env.peers.timed_out);
         env.peers.has_pending_stall = timed_out.len() < stalls.len();
         if unresponsive != env.peers.unresponsive {
             let newly_unresponsive =
@@ -318,7 +318,7 @@ impl Coordinator {
 
     /// Stops all operations in flight from waiting for `peer`.
     fn stop_waiting_for(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
-        self.env.housekeeping.check_soon(now.mono);
+        self.env.transaction_state.check_soon(now.mono);
         for op in self.operations.ids() {
             let lost = Response { from: peer, round: 0, content: Content::PeerLost };
             self.drive(shell, now, op, |operation, cx| operation.on_response(cx, lost));
@@ -327,12 +327,12 @@ impl Coordinator {
 }
 
 /// Inserts `node` into a sorted list, or removes it. Returns whether the list changed.
-fn set_member(ascending: &mut Vec<NodeId>, node: NodeId, is_member: bool) -> bool {
-    match ascending.binary_search(&node) {
+fn set_membership(sorted: &mut Vec<NodeId>, node: NodeId, is_member: bool) -> bool {
+    match sorted.binary_search(&node) {
         Ok(at) if !is_member => {
-            ascending.remove(at);
+            sorted.remove(at);
         }
-        Err(at) if is_member => ascending.insert(at, node),
+        Err(at) if is_member => sorted.insert(at, node),
         _ => return false,
     }
     true

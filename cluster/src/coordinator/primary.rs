@@ -23,7 +23,7 @@ use super::operation::{AnyOperation, Origin};
 use super::replicas::Replicas;
 use super::shell::{OpId, Shell, Tag};
 use super::statistics::OperationClass;
-use crate::level::{Consistency, Quorums};
+use crate::level::{Consistency, QuorumMode};
 use crate::message::{Levels, Message};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
@@ -60,7 +60,7 @@ impl Coordinator {
         rmw: &Rmw<'_>,
         levels: impl Into<Levels>,
     ) {
-        self.hot.sample(now.mono, key, true);
+        self.hot_keys.sample(now.mono, key, true);
         let levels = levels.into();
         let origin = Origin::Client { tag, class: OperationClass::Rmw, level: levels.write };
         self.route_rmw(shell, now, origin, key, (rmw, levels), PreviousAttempt::None);
@@ -81,8 +81,8 @@ impl Coordinator {
     }
 
     fn rmw_at_quorum(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>, rmw: &Rmw<'_>) {
-        let (read, write, quorums) = (Consistency::Quorum, Consistency::Quorum, Quorums::Strict);
-        let levels = Levels { read, write, quorums };
+        let (read, write, quorum_mode) = (Consistency::Quorum, Consistency::Quorum, QuorumMode::Strict);
+        let levels = Levels { read, write, quorum_mode };
         let origin = Origin::Client { tag, class: OperationClass::Admin, level: write };
         self.route_rmw(shell, now, origin, key, (rmw, levels), PreviousAttempt::None);
     }
@@ -103,8 +103,9 @@ impl Coordinator {
             None
         };
         let uses_cas = !rmw.has_context();
-        let premature = || self.env.premature_fallback(&replicas, levels, now.mono).filter(|_| uses_cas);
-        if let Some(failure) = self.overload_error().or_else(premature) {
+        let fallback_error =
+            || self.env.premature_fallback_error(&replicas, levels, now.mono).filter(|_| uses_cas);
+        if let Some(failure) = self.overload_error().or_else(fallback_error) {
             let failure =
                 failed_over.map_or(failure, |_| Failure::Timeout { needed: quorum.needed(), acked: 0 });
             return self.end(shell, origin, Outcome::Failed(failure));
@@ -202,7 +203,7 @@ impl Environment {
             replicas = replicas.with_full_owners();
         }
         if replicas.index_of(local).is_none() {
-            let is_strict = levels.quorums == Quorums::Strict;
+            let is_strict = levels.quorum_mode == QuorumMode::Strict;
             if is_strict || !self.accepts_writes(local) || !self.ring.contains(local) {
                 return None;
             }

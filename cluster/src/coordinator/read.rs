@@ -46,16 +46,16 @@ impl Coordinator {
         mode: ReadMode,
         level: impl Into<Level>,
     ) {
-        self.hot.sample(now.mono, key, false);
-        let level @ Level { consistency, quorums } = level.into();
+        self.hot_keys.sample(now.mono, key, false);
+        let level @ Level { consistency, quorum_mode } = level.into();
         let origin = Origin::Client { tag, class: OperationClass::Read, level: consistency };
-        let replicas = self.env.replicas(key, quorums);
+        let replicas = self.env.replicas(key, quorum_mode);
         let quorum = replicas.quorum(consistency);
         let mut replicas = replicas.for_read_or_delete(quorum);
         if let Some(failure) = self.admission_error(&replicas, quorum) {
             return self.end(shell, origin, Outcome::Failed(failure));
         }
-        self.env.add_hint_holders(&mut replicas, key, quorums);
+        self.env.add_hint_holders(&mut replicas, key, quorum_mode);
         let op = self.operations.next_id();
         let cx = &mut Context::new(&mut self.env, shell, now, op, key);
         // Fast path: one replica meets the level, and this node is a replica.
@@ -92,7 +92,7 @@ impl Operation for ReadRound {
     }
 
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        Action::fail(self.timeout())
+        Action::fail(self.failure())
     }
 }
 
@@ -163,12 +163,12 @@ pub(crate) struct ReadRound {
     pub(crate) round: u8,
     /// The part of the local record to read. Peers always send the full record.
     mode: ReadMode,
-    pub(crate) started: MonoMicros,
+    pub(crate) started_at: MonoMicros,
     /// The mask of the replicas contacted after the start, because others were slow or failed.
     contacted_late: u8,
     digest_retries: DigestRetries,
     /// The bit of the replica, if any, that was asked for its record after all other records had arrived.
-    read_last: u8,
+    last_read_replica: u8,
     /// The merge of the records, while some replicas are [read again](recheck).
     first_merge: Option<Record>,
     /// Whether a replica reported that the key is a [large](Reason::LargeCollection) collection.
@@ -188,8 +188,8 @@ impl ReadRound {
     ) -> ReadRound {
         let mut replies = <[ReplicaReply; PREFERENCE_LIST_LEN_MAX]>::default();
         let local = replicas.owner_index_of(cx.env.config.node);
-        if let Some(own) = local.and_then(|index| replies.get_mut(index)) {
-            *own = ReplicaReply::RecordRequested;
+        if let Some(local_reply) = local.and_then(|index| replies.get_mut(index)) {
+            *local_reply = ReplicaReply::RecordRequested;
         }
         ReadRound {
             replicas,
@@ -199,10 +199,10 @@ impl ReadRound {
             quorum,
             round,
             mode,
-            started: cx.now.mono,
+            started_at: cx.now.mono,
             contacted_late: 0,
             digest_retries: DigestRetries::default(),
-            read_last: 0,
+            last_read_replica: 0,
             first_merge: None,
             is_too_large: false,
             is_in_doubt: false,
@@ -251,15 +251,15 @@ impl ReadRound {
         if !matches!(self.replies.get(index), Some(ReplicaReply::Idle)) {
             return false;
         }
-        let (node, is_initial) = (self.replicas.contact(index), cx.now.mono == self.started);
+        let (node, is_initial) = (self.replicas.contact(index), cx.now.mono == self.started_at);
         self.contacted_late |= if is_initial { 0 } else { bit(index) };
         // Request a second full record if the first is late, or if records must be merged anyway.
-        let has_source = self.replies.iter().enumerate().any(|(at, reply)| match reply {
+        let has_record_source = self.replies.iter().enumerate().any(|(at, reply)| match reply {
             ReplicaReply::Record(_) => true,
             ReplicaReply::RecordRequested => is_initial || cx.is_self(self.replicas.contact(at)),
             _ => false,
         });
-        if !has_source || cx.is_self(node) || matches!(self.phase, ReadPhase::Resolve) {
+        if !has_record_source || cx.is_self(node) || matches!(self.phase, ReadPhase::Resolve) {
             self.request_record(cx, index);
         } else {
             let request = cx.op.request(self.round);
@@ -287,22 +287,24 @@ impl ReadRound {
         else {
             return;
         };
-        let Some(known) = self.replies.get(index) else { return };
+        let Some(current_reply) = self.replies.get(index) else { return };
         match (&self.phase, response.content) {
             (ReadPhase::Repair { .. }, Content::Applied | Content::Superseded { .. }) => {
                 self.quorum.ack(index);
             }
             (ReadPhase::Repair { .. }, Content::Failed(_) | Content::PeerLost) => self.quorum.fail(index),
             (ReadPhase::Repair { .. }, _) => {}
-            (_, Content::Found(record)) if known.is_pending() => {
+            (_, Content::Found(record)) if current_reply.is_pending() => {
                 self.record_reply(cx, index, ReplicaReply::Record(record));
             }
             // Ignored if the read has since switched to full records.
-            (_, Content::Versions(record)) if known.is_pending() && self.mode == ReadMode::Versions => {
+            (_, Content::Versions(record))
+                if current_reply.is_pending() && self.mode == ReadMode::Versions =>
+            {
                 self.record_reply(cx, index, ReplicaReply::Record(record));
             }
             // A duplicate digest must not replace the record that has since been requested.
-            (_, Content::DigestReply(digest)) if matches!(known, ReplicaReply::DigestRequested) => {
+            (_, Content::DigestReply(digest)) if matches!(current_reply, ReplicaReply::DigestRequested) => {
                 self.record_reply(cx, index, ReplicaReply::Digest(digest));
             }
             (_, Content::Failed(Reason::LargeCollection)) => {
@@ -310,7 +312,7 @@ impl ReadRound {
                 self.set(index, ReplicaReply::Failed);
             }
             // A reply remains valid even if its replica fails afterwards.
-            (_, content @ (Content::Failed(_) | Content::PeerLost)) if !known.has_arrived() => {
+            (_, content @ (Content::Failed(_) | Content::PeerLost)) if !current_reply.has_arrived() => {
                 self.is_in_doubt |= matches!(content, Content::Failed(Reason::InDoubt));
                 self.set(index, ReplicaReply::Failed);
             }
@@ -324,7 +326,7 @@ impl ReadRound {
     fn record_reply(&mut self, cx: &mut Context<'_>, index: usize, reply: ReplicaReply) {
         let is_initial = self.contacted_late & bit(index) == 0 && matches!(self.phase, ReadPhase::Gather);
         if is_initial && !cx.is_self(self.replicas.contact(index)) {
-            cx.env.latency.record(cx.now.mono.micros_since(self.started));
+            cx.env.latency.record(cx.now.mono.micros_since(self.started_at));
         }
         self.set(index, reply);
     }
@@ -336,11 +338,11 @@ impl ReadRound {
             return Some(Err(Failure::LargeCollection));
         }
         if matches!(self.phase, ReadPhase::Gather) {
-            if let Some(record) = self.agreed() {
+            if let Some(record) = self.agreed_record() {
                 return Some(Ok(record.clone()));
             }
-            if !self.has_enough(cx, ReplicaReply::has_arrived)? {
-                return Some(Err(self.timeout()));
+            if !self.poll_quorum(cx, ReplicaReply::has_arrived)? {
+                return Some(Err(self.failure()));
             }
             if let Some(index) = self.agreed_digest() {
                 // The local record is still being read from disk and no other was requested. Fetch it from
@@ -352,14 +354,14 @@ impl ReadRound {
                 return None;
             }
             if !self.begin_resolve(cx) {
-                return Some(Err(self.timeout()));
+                return Some(Err(self.failure()));
             }
         }
         if matches!(self.phase, ReadPhase::Resolve) {
-            if !self.has_enough(cx, |reply| reply.record().is_some())? {
-                return Some(Err(self.timeout()));
+            if !self.poll_quorum(cx, |reply| reply.record().is_some())? {
+                return Some(Err(self.failure()));
             }
-            if self.differ_outside_projection() {
+            if self.replicas_differ_outside_projection() {
                 return Some(Err(Failure::LargeCollection));
             }
             let Some(merged) = self.merge(cx) else { return self.advance(cx) };
@@ -371,7 +373,7 @@ impl ReadRound {
     /// Whether a quorum of replies satisfies `is_usable`, contacting further replicas to replace failed ones.
     /// Returns `None` while outstanding replies can still complete the quorum, and `Some(false)` once they
     /// cannot.
-    fn has_enough(
+    fn poll_quorum(
         &mut self,
         cx: &mut Context<'_>,
         is_usable: impl Fn(&ReplicaReply) -> bool,
@@ -388,7 +390,7 @@ impl ReadRound {
     }
 
     /// A record that a quorum holds.
-    fn agreed(&self) -> Option<&Record> {
+    fn agreed_record(&self) -> Option<&Record> {
         self.replies.iter().filter_map(ReplicaReply::record).find(|record| {
             let digest = record.digest();
             let has_digest = |reply: &ReplicaReply| match reply {
@@ -406,8 +408,9 @@ impl ReadRound {
             if let ReplicaReply::Digest(digest) = reply { Some(*digest) } else { None }
         };
         let has_record = self.replies.iter().any(|reply| reply.record().is_some());
-        let is_agreed =
-            |reply| digest(reply).is_some_and(|one| self.is_met(|other| digest(other) == Some(one)));
+        let is_agreed = |reply| {
+            digest(reply).is_some_and(|candidate| self.is_met(|other| digest(other) == Some(candidate)))
+        };
         if has_record { None } else { self.replies.iter().position(is_agreed) }
     }
 
@@ -438,7 +441,7 @@ impl ReadRound {
         }
         let requested = self.mask(|reply| matches!(reply, ReplicaReply::RecordRequested));
         if requested_before == 0 && requested.is_power_of_two() {
-            self.read_last = requested;
+            self.last_read_replica = requested;
         }
         self.mask(|reply| reply.record().is_some() || reply.is_pending()) != 0
     }
@@ -454,7 +457,7 @@ impl ReadRound {
     }
 
     /// The failure of a read that can no longer meet its level, or has timed out.
-    pub(crate) fn timeout(&self) -> Failure {
+    pub(crate) fn failure(&self) -> Failure {
         if self.is_too_large {
             return Failure::LargeCollection;
         }
@@ -482,8 +485,8 @@ impl ReadRound {
     }
 
     /// Whether the replicas whose replies satisfy `predicate` form a quorum.
-    fn is_met(&self, matching: impl Fn(&ReplicaReply) -> bool) -> bool {
-        let mut mask = self.mask(matching);
+    fn is_met(&self, predicate: impl Fn(&ReplicaReply) -> bool) -> bool {
+        let mut mask = self.mask(predicate);
         if self.replicas.has_possibly_stale() {
             mask = self.replicas.countable(mask, self.mask(ReplicaReply::has_no_rows));
         }
@@ -491,8 +494,8 @@ impl ReadRound {
     }
 
     /// The mask of the replicas whose replies satisfy `predicate`.
-    fn mask(&self, matching: impl Fn(&ReplicaReply) -> bool) -> u8 {
+    fn mask(&self, predicate: impl Fn(&ReplicaReply) -> bool) -> u8 {
         let replies = self.replies.iter().take(self.replicas.len()).enumerate();
-        replies.filter(|(_, reply)| matching(reply)).fold(0, |mask, (index, _)| mask | bit(index))
+        replies.filter(|(_, reply)| predicate(reply)).fold(0, |mask, (index, _)| mask | bit(index))
     }
 }

@@ -6,7 +6,7 @@ use super::Coordinator;
 use super::context::Context;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::shell::{ReadMode, Shell, Tag};
-use crate::level::{Consistency, Quorums};
+use crate::level::{Consistency, QuorumMode};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
@@ -53,7 +53,8 @@ impl ReplayOp {
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         let (key, request) = (cx.key, cx.op.request(SENDING));
         // A fallback deletes its rows after the handoff, so it must send all of them.
-        let is_replica = cx.env.replicas(key, Quorums::Strict).owner_index_of(cx.env.config.node).is_some();
+        let is_replica =
+            cx.env.replicas(key, QuorumMode::Strict).owner_index_of(cx.env.config.node).is_some();
         let is_large = record.bytes() > cx.env.config.large_bytes;
         let record = if is_replica && is_large { record.elements_since(self.since) } else { record };
         let is_sent = cx.send(self.target, &Message::Repair { request, key, record });

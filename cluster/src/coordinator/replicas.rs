@@ -3,7 +3,7 @@
 use gyre_storage::{KeyRef, Slot};
 
 use super::context::Environment;
-use crate::level::{Consistency, Quorum, Quorums};
+use crate::level::{Consistency, Quorum, QuorumMode};
 use crate::message::{HintTargets, Levels};
 use crate::node::NodeId;
 use crate::outcome::Failure;
@@ -104,11 +104,11 @@ impl Replicas {
         indexes: impl Iterator<Item = usize> + Clone,
     ) -> impl Iterator<Item = usize> + Clone {
         let (fallbacks, stale, extra_hint_holders) = (self.fallbacks, self.stale, self.extra_hint_holders());
-        let within = move |mask: u8| indexes.clone().filter(move |&index| mask & bit(index) != 0);
-        within(!(fallbacks | stale))
-            .chain(within(extra_hint_holders))
-            .chain(within(stale))
-            .chain(within(fallbacks & !extra_hint_holders))
+        let indexes_in = move |mask: u8| indexes.clone().filter(move |&index| mask & bit(index) != 0);
+        indexes_in(!(fallbacks | stale))
+            .chain(indexes_in(extra_hint_holders))
+            .chain(indexes_in(stale))
+            .chain(indexes_in(fallbacks & !extra_hint_holders))
     }
 
     /// Marks as stale the returned owners for which `may_hold_hints` reports possible hints. Returns whether
@@ -181,7 +181,7 @@ impl Replicas {
     }
 
     /// The replicas of the current ring only, without the new owners of a transition.
-    pub(crate) fn owners_only(self) -> Replicas {
+    pub(crate) fn current_owners_only(self) -> Replicas {
         let OwnerMasks { old, .. } = self.quorum_masks;
         // The current owners come first in the list.
         let len = old.trailing_ones().try_into().unwrap_or(self.len);
@@ -221,13 +221,13 @@ impl Replicas {
     /// The mask of the positions whose live contact counts toward a quorum. Fallbacks for full owners do not
     /// count: a reader could not know whether to contact the fallbacks, which have the new rows, or the
     /// owners, which have the rest.
-    fn reachable(&self) -> u8 {
-        self.all() & !(self.absent & !(self.fallbacks & !self.full))
+    fn countable_contacts(&self) -> u8 {
+        self.all_positions() & !(self.absent & !(self.fallbacks & !self.full))
     }
 
     /// The mask of the positions whose owner is alive and is its own contact.
     pub(crate) fn live_owners(&self) -> u8 {
-        self.all() & !(self.absent | self.fallbacks)
+        self.all_positions() & !(self.absent | self.fallbacks)
     }
 
     /// Whether the live owners form a majority without fallbacks.
@@ -237,10 +237,10 @@ impl Replicas {
 
     /// The mask of the positions with a live contact, either the owner or a fallback.
     pub(crate) fn live_contacts(&self) -> u8 {
-        self.all() & (!self.absent | self.fallbacks)
+        self.all_positions() & (!self.absent | self.fallbacks)
     }
 
-    fn all(&self) -> u8 {
+    fn all_positions(&self) -> u8 {
         bit(self.len()).wrapping_sub(1)
     }
 
@@ -253,15 +253,15 @@ impl Replicas {
     pub(crate) fn quorum(&self, level: Consistency) -> Quorum {
         let quorum_of = |mask: u8| Quorum::of(mask, level.needed(mask.count_ones() as usize));
         let OwnerMasks { old, new } = self.quorum_masks;
-        if new == 0 { quorum_of(old) } else { quorum_of(old).and(quorum_of(new)) }
+        if new == 0 { quorum_of(old) } else { quorum_of(old).joint_with(quorum_of(new)) }
     }
 
     /// The reason, if any, why a `quorum` of these replicas is unavailable.
     pub(crate) fn unavailable(&self, quorum: Quorum) -> Option<Failure> {
-        let (needed, alive) = (quorum.needed(), self.reachable().count_ones() as usize);
-        if quorum.is_met_with(self.reachable()) {
+        let (needed, alive) = (quorum.needed(), self.countable_contacts().count_ones() as usize);
+        if quorum.is_met_with(self.countable_contacts()) {
             None
-        } else if quorum.is_met_with(self.reachable() | self.full) {
+        } else if quorum.is_met_with(self.countable_contacts() | self.full) {
             Some(Failure::DiskFull { needed, with_space: alive })
         } else {
             Some(Failure::Unavailable { needed, alive })
@@ -271,7 +271,7 @@ impl Replicas {
     /// The replica set for an operation that needs no disk space. Includes the full owners if `quorum` cannot
     /// be met without them.
     pub(crate) fn for_read_or_delete(self, quorum: Quorum) -> Replicas {
-        if quorum.is_met_with(self.reachable()) { self } else { self.with_full_owners() }
+        if quorum.is_met_with(self.countable_contacts()) { self } else { self.with_full_owners() }
     }
 
     /// This replica set with the full owners restored as their own contacts.
@@ -336,9 +336,9 @@ impl Replicas {
 
 impl Environment {
     /// The replica set of `key`. Walks the ring for fallbacks only if a replica is down.
-    pub(crate) fn replicas(&self, key: KeyRef<'_>, quorums: Quorums) -> Replicas {
+    pub(crate) fn replicas(&self, key: KeyRef<'_>, quorum_mode: QuorumMode) -> Replicas {
         let mut replicas = self.replicas_of(key.slot());
-        if replicas.has_absent() && quorums == Quorums::Sloppy {
+        if replicas.has_absent() && quorum_mode == QuorumMode::Sloppy {
             self.add_fallbacks(&mut replicas, key.slot());
         }
         replicas
@@ -346,7 +346,7 @@ impl Environment {
 
     /// The replica set of `key` for `rmw`, and the quorum that it needs.
     pub(crate) fn rmw_replicas(&self, key: KeyRef<'_>, rmw: &Rmw<'_>, levels: Levels) -> (Replicas, Quorum) {
-        let replicas = self.replicas(key, levels.quorums);
+        let replicas = self.replicas(key, levels.quorum_mode);
         let quorum = replicas.quorum(levels.read.max(levels.write));
         // `needs_space` inspects every command, so call it only if an owner is full.
         let may_use_full_owners = replicas.full != 0 && !rmw.needs_space();
@@ -397,7 +397,7 @@ mod tests {
     fn every_absent_owner_has_exactly_one_hint_holder() {
         let mut replicas =
             Replicas::of(&[NodeId(1), NodeId(2), NodeId(3)], OwnerMasks { old: 0b111, new: 0 });
-        assert_eq!((hints(&replicas, Some(0)), replicas.reachable().count_ones()), (vec![], 3));
+        assert_eq!((hints(&replicas, Some(0)), replicas.countable_contacts().count_ones()), (vec![], 3));
         replicas.mark_absent(1, false);
         assert_eq!(replicas.index_of(NodeId(2)), None);
         assert_eq!(hints(&replicas, Some(2)), [(2, 2)], "without a fallback, this node holds the hint");
@@ -406,7 +406,11 @@ mod tests {
         replicas.mark_absent(0, false);
         assert_eq!(hints(&replicas, None), [(1, 1), (1, 2)], "the only fallback holds both hints");
         assert_eq!(
-            (replicas.reachable().count_ones(), replicas.index_of(NodeId(9)), replicas.index_of(NodeId(2))),
+            (
+                replicas.countable_contacts().count_ones(),
+                replicas.index_of(NodeId(9)),
+                replicas.index_of(NodeId(2))
+            ),
             (2, Some(1), None)
         );
         replicas.set_fallback(0, NodeId(8));
@@ -422,7 +426,7 @@ mod tests {
         replicas.mark_absent(0, true);
         replicas.set_fallback(0, NodeId(9));
         assert_eq!(
-            (replicas.reachable().count_ones(), replicas.full().collect::<Vec<_>>()),
+            (replicas.countable_contacts().count_ones(), replicas.full().collect::<Vec<_>>()),
             (2, vec![NodeId(1)])
         );
         assert_eq!(replicas.for_read_or_delete(majority), replicas, "the two other replicas form a majority");
@@ -435,7 +439,7 @@ mod tests {
         );
         let all = replicas.for_read_or_delete(replicas.quorum(Consistency::All));
         assert_eq!(all.primary_candidates().collect::<Vec<_>>(), [NodeId(1), NodeId(3), NodeId(8)]);
-        assert_eq!((all.reachable().count_ones(), all.full().count()), (3, 0));
+        assert_eq!((all.countable_contacts().count_ones(), all.full().count()), (3, 0));
     }
 
     #[test]
@@ -445,7 +449,7 @@ mod tests {
         assert_eq!(
             (
                 hints(&replicas, None),
-                replicas.reachable().count_ones(),
+                replicas.countable_contacts().count_ones(),
                 replicas.primary_candidates().count()
             ),
             (vec![], 0, 0)

@@ -9,7 +9,7 @@ use super::context::Context;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::read::send_repair;
 use super::shell::{Shell, Tag};
-use crate::level::{Consistency, Quorums};
+use crate::level::{Consistency, QuorumMode};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
 use crate::time::Now;
@@ -39,7 +39,7 @@ impl RestoreOp {
 
 impl Operation for RestoreOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
-        let replicas = cx.env.replicas(cx.key, Quorums::Strict);
+        let replicas = cx.env.replicas(cx.key, QuorumMode::Strict);
         if let Some(failure) = cx.env.admission_error(&replicas, replicas.quorum(Consistency::All)) {
             return Action::fail(failure);
         }

@@ -94,7 +94,7 @@ pub(crate) struct RmwOp {
     /// Whether the key is reserved in order to [resolve] the proposal.
     is_reserved: bool,
     /// How often the operation has tried to resolve the proposal.
-    resolutions: u8,
+    resolve_attempts: u8,
     /// Whether the operation is at the front of the [queue of increments](locking).
     is_queue_head: bool,
     /// Whether this node has no vote because its store cannot be read.
@@ -109,7 +109,7 @@ pub(crate) struct RmwOp {
 }
 
 impl RmwOp {
-    pub(crate) fn boxed(
+    pub(crate) fn new_operation(
         rmw: &Rmw<'_>,
         levels: Levels,
         replicas: Replicas,
@@ -131,7 +131,7 @@ impl RmwOp {
             round: 0,
             is_locked: false,
             is_reserved: false,
-            resolutions: 0,
+            resolve_attempts: 0,
             is_queue_head: false,
             is_abstaining: false,
             base_record: Record::ABSENT,
@@ -149,7 +149,7 @@ impl RmwOp {
         self.replicas.quorum(self.levels.write)
     }
 
-    fn locked(&mut self, cx: &mut Context<'_>) -> Action {
+    fn on_locked(&mut self, cx: &mut Context<'_>) -> Action {
         self.is_locked = true;
         self.close_group(cx);
         if self.has_forwarder_timed_out(cx) {
@@ -164,7 +164,7 @@ impl RmwOp {
             self.fence_former_primary(cx);
         }
         if self.acceptors.is_some() || !self.rmw.writes_own_cell() {
-            return self.begin(cx);
+            return self.begin_attempt(cx);
         }
         if !cx.shell.accepts_own_cells() {
             // Other replicas would store this node's cell, but the local store would not. The next RMW would
@@ -175,7 +175,7 @@ impl RmwOp {
     }
 
     /// Starts an attempt to compute the row.
-    fn begin(&mut self, cx: &mut Context<'_>) -> Action {
+    fn begin_attempt(&mut self, cx: &mut Context<'_>) -> Action {
         // Other nodes may have newer data than the majority that would accept a row computed from the local
         // record.
         let must_read = || {
@@ -184,19 +184,20 @@ impl RmwOp {
             may_be_stale || self.failed_over.is_some()
         };
         if self.acceptors.is_none() || self.newest_read.is_none() && must_read() {
-            return self.read(cx);
+            return self.start_quorum_read(cx);
         }
-        match cx.env.config.transactions.conflict(cx.key.hash64(), true, self.levels.quorums, cx.now.mono) {
+        match cx.env.config.transactions.conflict(cx.key.hash64(), true, self.levels.quorum_mode, cx.now.mono)
+        {
             Some(Reason::InDoubt) => return Action::fail(Failure::InDoubt),
             // The read waits for the transaction.
-            Some(_) => return self.read(cx),
+            Some(_) => return self.start_quorum_read(cx),
             None => {}
         }
         self.version = cx.env.stamp_after(cx.now, self.newest_read.unwrap_or_default());
         cx.shell.begin_rmw(cx.key, self.version);
         if self.is_abstaining {
-            let read = std::mem::take(&mut self.base_record);
-            return self.on_local_record(cx, read);
+            let record = std::mem::take(&mut self.base_record);
+            return self.on_local_record(cx, record);
         }
         self.read_local(cx)
     }
@@ -228,10 +229,10 @@ impl RmwOp {
             Ok(RmwEffect { reply, .. }) if acceptors.is_empty() => {
                 return Action::Finish(Outcome::Modified(reply));
             }
-            _ => return self.read(cx),
+            _ => return self.start_quorum_read(cx),
         };
         if record.newest_version() >= self.version {
-            return self.read(cx);
+            return self.start_quorum_read(cx);
         }
         let Some(acceptors) = self.acceptors_for(row.cell, acceptors) else {
             return Action::time_out(self.write_quorum().needed(), 0);
@@ -242,7 +243,7 @@ impl RmwOp {
         self.cas = Some(CasRound::send(
             cx,
             &mut write,
-            (acceptors, requested_at, self.levels.quorums),
+            (acceptors, requested_at, self.levels.quorum_mode),
             record,
             row,
             reply,
@@ -300,7 +301,7 @@ impl RmwOp {
         } else {
             self.group.apply(&self.rmw, record, now, actor)
         };
-        effect.checked(cx.key)
+        effect.check_limits(cx.key)
     }
 
     /// Continues once the local record has been read.
@@ -309,7 +310,7 @@ impl RmwOp {
             return self.send_cas(cx, acceptors, &record);
         }
         self.base_record = record;
-        self.read(cx)
+        self.start_quorum_read(cx)
     }
 
     /// Continues without this node's vote, because it may have lost rows of the key, including its own cells.
@@ -318,22 +319,22 @@ impl RmwOp {
         self.levels.read = self.levels.read.max(Consistency::Quorum);
         self.is_abstaining = true;
         if self.acceptors.is_some() {
-            self.acceptors = Acceptors::without(&self.replicas, cx.env.config.node);
+            self.acceptors = Acceptors::excluding_primary(&self.replicas, cx.env.config.node);
             if self.acceptors.is_none() {
                 return self.reject();
             }
         }
-        self.read(cx)
+        self.start_quorum_read(cx)
     }
 
     /// The nodes to contact for a read, including hint holders.
     fn with_hint_holders(&self, cx: &Context<'_>) -> Replicas {
         let mut replicas = self.replicas;
-        cx.env.add_hint_holders(&mut replicas, cx.key, self.levels.quorums);
+        cx.env.add_hint_holders(&mut replicas, cx.key, self.levels.quorum_mode);
         replicas
     }
 
-    fn read(&mut self, cx: &mut Context<'_>) -> Action {
+    fn start_quorum_read(&mut self, cx: &mut Context<'_>) -> Action {
         if self.acceptors.is_some() {
             // The CAS detects concurrent writes, and the read may wait for a transaction that needs this
             // lock.
@@ -359,9 +360,9 @@ impl RmwOp {
 
     /// Continues after the quorum read: computes the result from `record`, then replies, writes the row, or
     /// retries the CAS.
-    fn write(&mut self, cx: &mut Context<'_>, record: &Record) -> Action {
+    fn on_quorum_read(&mut self, cx: &mut Context<'_>, record: &Record) -> Action {
         if self.was_paused(cx) {
-            return if self.has_forwarder_timed_out(cx) { self.reject() } else { self.read(cx) };
+            return if self.has_forwarder_timed_out(cx) { self.reject() } else { self.start_quorum_read(cx) };
         }
         if let Some(rejection) = self.check_failover(cx, record) {
             return rejection;
@@ -371,7 +372,7 @@ impl RmwOp {
         }
         // The read may have skipped fallbacks, and this node may be one.
         let record = &record.merge(&self.base_record);
-        let (effect, version) = match self.effect(cx, record) {
+        let (effect, version) = match self.effect_and_version(cx, record) {
             Err(rejection) => return Action::Finish(Outcome::Rejected(rejection)),
             Ok(effect) => effect,
         };
@@ -391,7 +392,7 @@ impl RmwOp {
         if let NewBody::Value(value, _) = &row.body {
             cx.shell.share_buffer(value);
         }
-        let row = row.row(cx.key, version);
+        let row = row.to_row(cx.key, version);
         let mut write = WriteRound::new(self.replicas, self.write_quorum(), self.round, version);
         if self.rmw.writes_own_cell() {
             // The next update of this node's cell starts from the local copy, so that copy must be the
@@ -404,7 +405,11 @@ impl RmwOp {
     }
 
     /// Computes the reply, the new row and its version from `record`.
-    fn effect(&mut self, cx: &mut Context<'_>, record: &Record) -> Result<(RmwEffect, Version), RmwError> {
+    fn effect_and_version(
+        &mut self,
+        cx: &mut Context<'_>,
+        record: &Record,
+    ) -> Result<(RmwEffect, Version), RmwError> {
         if !self.rmw.as_rmw().has_context() {
             let effect = self.apply(cx, record)?;
             return Ok((effect, cx.env.stamp_after(cx.now, record.newest_version())));
@@ -412,14 +417,14 @@ impl RmwOp {
         let (rmw, actor) = (self.rmw.as_rmw(), cx.env.config.actor.current());
         // A timestamp from a node with a wrong clock is rejected in a client's context, just as in that
         // node's own messages.
-        let context = rmw::newest_version_in_context(&rmw, &Record::ABSENT)?.hlc;
-        if context > cx.env.clock.now() && cx.env.clock.observe(context, cx.now.wall).is_err() {
+        let context_hlc = rmw::newest_version_in_context(&rmw, &Record::ABSENT)?.hlc;
+        if context_hlc > cx.env.clock.now() && cx.env.clock.observe(context_hlc, cx.now.wall).is_err() {
             return Err(RmwError::ContextAhead);
         }
         let seen = rmw::newest_version_in_context(&rmw, record)?;
         let version = cx.env.stamp_after(cx.now, seen);
         let dot = Dot { event: version.hlc.0, actor };
-        Ok((rmw::apply_in_context(&rmw, record, cx.now.wall, dot)?.checked(cx.key)?, version))
+        Ok((rmw::apply_in_context(&rmw, record, cx.now.wall, dot)?.check_limits(cx.key)?, version))
     }
 
     /// Advances as far as the replies allow.
@@ -441,7 +446,7 @@ impl RmwOp {
                             return self.reject();
                         }
                         cx.env.statistics.conflict_retries += 1;
-                        self.read(cx)
+                        self.start_quorum_read(cx)
                     }
                 }
             }
@@ -452,7 +457,7 @@ impl RmwOp {
                     None => Action::Wait,
                     Some(Err(Failure::LargeCollection)) => self.change_projection(cx),
                     Some(Err(failure)) => Action::fail(failure),
-                    Some(Ok(record)) => self.write(cx, &record),
+                    Some(Ok(record)) => self.on_quorum_read(cx, &record),
                 }
             }
             (RmwPhase::Resolving(read), _) => {
@@ -469,13 +474,13 @@ impl RmwOp {
         }
     }
 
-    fn is_storing(&self) -> bool {
-        self.write_round.as_ref().is_some_and(WriteRound::is_storing)
+    fn is_storing_locally(&self) -> bool {
+        self.write_round.as_ref().is_some_and(WriteRound::is_storing_locally)
     }
 
     /// If `action` finishes the operation, moves it to background completion while the local commit or, after
     /// a successful write, an acknowledgment is outstanding.
-    fn conclude(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
+    fn finalize(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(mut outcome) = action else { return action };
         if let (Outcome::Failed(_), Some(_)) = (&outcome, self.failed_over) {
             // The previous primary may have applied the RMW.
@@ -490,10 +495,10 @@ impl RmwOp {
         // The row is written even if the first member of a group fails.
         let is_done = matches!(outcome, Outcome::Modified(_));
         if !self.group.is_empty() {
-            outcome = self.group.end(cx, &outcome);
+            outcome = self.group.distribute_outcome(cx, &outcome);
         }
         let awaits_acks = is_done && self.write_round.as_ref().is_some_and(|write| !write.has_all_replies());
-        if awaits_acks || self.is_storing() {
+        if awaits_acks || self.is_storing_locally() {
             self.phase = RmwPhase::Background { is_overdue: !awaits_acks };
             return Action::Background(Some(outcome));
         }

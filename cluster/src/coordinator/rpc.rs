@@ -8,7 +8,7 @@ use super::context::Context;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::rmw_buf::NO_KEY;
 use super::shell::{Shell, Tag};
-use crate::level::{Consistency, Quorums};
+use crate::level::{Consistency, QuorumMode};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::Outcome;
@@ -54,8 +54,8 @@ impl Coordinator {
 
     /// The node that runs transactions whose first key is `key`: the key's primary. Returns `None` if no
     /// candidate is alive.
-    pub fn primary_of(&self, key: KeyRef<'_>, quorums: Quorums) -> Option<NodeId> {
-        self.env.replicas(key, quorums).primary_candidates().next()
+    pub fn primary_of(&self, key: KeyRef<'_>, quorum_mode: QuorumMode) -> Option<NodeId> {
+        self.env.replicas(key, quorum_mode).primary_candidates().next()
     }
 
     /// The writer ID under which this node modifies the collection at `key`.

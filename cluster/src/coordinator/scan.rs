@@ -72,7 +72,7 @@ impl Coordinator {
 enum Page {
     Idle,
     Requested,
-    Read(KeysPage),
+    Received(KeysPage),
     Failed,
 }
 
@@ -111,7 +111,7 @@ impl ScanOp {
             });
         }
         let slot = Slot::try_from(self.from >> SLOT_SHIFT).unwrap_or(SLOTS - 1);
-        let replicas = cx.env.replicas_of(slot).owners_only();
+        let replicas = cx.env.replicas_of(slot).current_owners_only();
         self.quorum = replicas.quorum(self.level);
         self.replicas = replicas.for_read_or_delete(self.quorum);
         if let Some(failure) = self.replicas.unavailable(self.quorum) {
@@ -134,16 +134,16 @@ impl ScanOp {
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         for index in 0..self.replicas.len() {
             let is_idle = matches!(self.pages.get(index), Some(Page::Idle));
-            let expected = self.mask(|page| matches!(page, Page::Requested | Page::Read(_)));
+            let expected = self.mask(|page| matches!(page, Page::Requested | Page::Received(_)));
             if is_idle && !self.quorum.is_met_with(expected) {
                 self.request_page(cx, index);
             }
         }
-        if self.quorum.is_met_with(self.mask(|page| matches!(page, Page::Read(_)))) {
+        if self.quorum.is_met_with(self.mask(|page| matches!(page, Page::Received(_)))) {
             self.end_page();
             return self.next_page(cx);
         }
-        let expected = self.mask(|page| matches!(page, Page::Requested | Page::Read(_)));
+        let expected = self.mask(|page| matches!(page, Page::Requested | Page::Received(_)));
         if self.quorum.is_met_with(expected) { Action::Wait } else { self.on_deadline(cx) }
     }
 
@@ -168,8 +168,8 @@ impl ScanOp {
 
     /// Merges the received pages up to the end of the shortest, where the scan then resumes.
     fn end_page(&mut self) {
-        let read = |page| if let Page::Read(page) = page { Some(page) } else { None };
-        let mut pages: Vec<KeysPage> = self.pages.drain(..).filter_map(read).collect();
+        let received = |page| if let Page::Received(page) = page { Some(page) } else { None };
+        let mut pages: Vec<KeysPage> = self.pages.drain(..).filter_map(received).collect();
         if let Some(first) = pages.pop() {
             let ends = pages.iter().chain([&first]).filter_map(|page| page.next);
             self.from = ends.fold(self.range.end, u64::min);
@@ -177,7 +177,7 @@ impl ScanOp {
                 self.keys.extend(first.keys);
             } else {
                 pages.push(first);
-                self.compare(pages);
+                self.merge_differing_pages(pages);
             }
         }
         self.is_truncated = self.from < self.range.end;
@@ -186,7 +186,7 @@ impl ScanOp {
 
     /// Merges differing pages over the range that all of them cover. Keys on which they disagree go to
     /// `unresolved`.
-    fn compare(&mut self, pages: Vec<KeysPage>) {
+    fn merge_differing_pages(&mut self, pages: Vec<KeysPage>) {
         let replicas = pages.len();
         let mut found: BTreeMap<(u64, Vec<u8>), Vec<LiveKey>> = BTreeMap::new();
         for key in pages.into_iter().flat_map(|page| page.keys) {
@@ -217,16 +217,16 @@ impl Operation for ScanOp {
             return Action::Wait;
         };
         // A page must advance the cursor, or the scan would never end.
-        let is_ahead = |read: &KeysPage| read.next.is_none_or(|next| next > self.range.from);
+        let advances_cursor = |received: &KeysPage| received.next.is_none_or(|next| next > self.range.from);
         *page = match response.content {
-            Content::Scanned(read) if is_ahead(&read) => Page::Read(read),
+            Content::Scanned(received) if advances_cursor(&received) => Page::Received(received),
             _ => Page::Failed,
         };
         self.advance(cx)
     }
 
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        let done = self.mask(|page| matches!(page, Page::Read(_)));
+        let done = self.mask(|page| matches!(page, Page::Received(_)));
         Action::time_out(self.quorum.needed(), done.count_ones() as usize)
     }
 }

@@ -41,8 +41,8 @@ impl Coordinator {
                 shell.apply(ticket(request, reply_kind), &row);
                 store_hints(shell, self.env.config.node, &row, hints);
             }
-            Message::Cas { request, requested_at, expected_digest, mode, quorums, row } => {
-                let condition = CasCondition::new(row.version, requested_at, expected_digest, quorums);
+            Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row } => {
+                let condition = CasCondition::new(row.version, requested_at, expected_digest, quorum_mode);
                 self.serve_cas(shell, now, from, (link, request), (condition, mode), &row);
             }
             Message::Prepare { request, bytes } => {

@@ -13,7 +13,7 @@ use crate::outcome::Outcome;
 use crate::receipt::Receipt;
 use crate::rmw::SiblingAlert;
 use crate::time::MonoMicros;
-use crate::topology::Databases;
+use crate::topology::DatabaseRange;
 use crate::transaction::TransactionId;
 
 /// The key of an entry of the transaction log.
@@ -132,8 +132,8 @@ pub trait Shell {
 
     /// Announces that the next values to be sent and stored may be slices of `buffer`, so that the shell can
     /// share a large buffer instead of copying it.
-    fn share_buffer(&mut self, string: &Arc<Vec<u8>>) {
-        let _ = string;
+    fn share_buffer(&mut self, buffer: &Arc<Vec<u8>>) {
+        let _ = buffer;
     }
 
     /// Returns an owned `value`: a copy, or a shared slice of its buffer.
@@ -209,7 +209,7 @@ pub trait Shell {
 
     /// Durably raises the flush version of `databases` to at least `version` and records it in the topology
     /// document, then calls [`on_applied`](super::Coordinator::on_applied).
-    fn set_flush_version(&mut self, ticket: Ticket, databases: Databases, version: Version);
+    fn set_flush_version(&mut self, ticket: Ticket, databases: DatabaseRange, version: Version);
 
     /// Acquires the lock of all keys that hash to `key_hash`, or [queues](LockResult::Queued) for it in FIFO
     /// order. All workers of the node share the locks.

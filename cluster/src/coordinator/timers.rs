@@ -7,11 +7,11 @@ use super::shell::OpId;
 use crate::time::MonoMicros;
 
 /// How long an operation waits before it [polls](super::context::Context::poll_soon) again.
-pub(crate) const POLL_EVERY: Duration = Duration::from_millis(10);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The kind of timer that has fired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Alarm {
+pub(crate) enum TimerKind {
     /// The first replicas are slow, so the operation may contact another.
     Slow,
     /// The operation has timed out.
@@ -23,7 +23,7 @@ pub(crate) enum Alarm {
 #[derive(Debug)]
 pub(crate) struct Timers {
     /// When to hedge each read.
-    pub(crate) slow: VecDeque<(MonoMicros, OpId)>,
+    pub(crate) hedges: VecDeque<(MonoMicros, OpId)>,
     /// Polling operations, by the time of their last poll.
     pub(crate) polls: VecDeque<(MonoMicros, OpId)>,
     /// Reads, writes, local read-modify-writes, and the clock reads of FLUSHDB.
@@ -42,7 +42,7 @@ pub(crate) struct Deadlines {
 }
 
 impl Deadlines {
-    fn after(delay: Duration) -> Deadlines {
+    fn with_timeout(delay: Duration) -> Deadlines {
         Deadlines { delay, started: VecDeque::new() }
     }
 
@@ -62,11 +62,11 @@ impl Deadlines {
 impl Timers {
     pub(crate) fn new(timeout: Duration, scan_timeout: Duration) -> Timers {
         Timers {
-            slow: VecDeque::new(),
+            hedges: VecDeque::new(),
             polls: VecDeque::new(),
-            requests: Deadlines::after(timeout),
-            forwards: Deadlines::after(timeout + timeout / 4),
-            scans: Deadlines::after(scan_timeout),
+            requests: Deadlines::with_timeout(timeout),
+            forwards: Deadlines::with_timeout(timeout + timeout / 4),
+            scans: Deadlines::with_timeout(scan_timeout),
         }
     }
 
@@ -76,13 +76,13 @@ impl Timers {
         &mut self,
         now: MonoMicros,
         is_in_flight: impl Fn(OpId) -> bool,
-    ) -> Option<(OpId, Alarm)> {
-        for (queue, delay, alarm) in [
-            (&mut self.slow, Duration::ZERO, Alarm::Slow),
-            (&mut self.polls, POLL_EVERY, Alarm::Slow),
-            (&mut self.requests.started, self.requests.delay, Alarm::Deadline),
-            (&mut self.forwards.started, self.forwards.delay, Alarm::Deadline),
-            (&mut self.scans.started, self.scans.delay, Alarm::Deadline),
+    ) -> Option<(OpId, TimerKind)> {
+        for (queue, delay, kind) in [
+            (&mut self.hedges, Duration::ZERO, TimerKind::Slow),
+            (&mut self.polls, POLL_INTERVAL, TimerKind::Slow),
+            (&mut self.requests.started, self.requests.delay, TimerKind::Deadline),
+            (&mut self.forwards.started, self.forwards.delay, TimerKind::Deadline),
+            (&mut self.scans.started, self.scans.delay, TimerKind::Deadline),
         ] {
             while let Some(&(at, op)) = queue.front() {
                 let is_active = is_in_flight(op);
@@ -91,7 +91,7 @@ impl Timers {
                 }
                 queue.pop_front();
                 if is_active {
-                    return Some((op, alarm));
+                    return Some((op, kind));
                 }
             }
         }
@@ -100,10 +100,10 @@ impl Timers {
 
     /// When the next timer is due. The result may be the timer of an operation that has already ended.
     pub(crate) fn next(&self) -> Option<MonoMicros> {
-        let slow = self.slow.front().map(|&(at, _)| at);
-        let polls = self.polls.front().map(|&(at, _)| at + POLL_EVERY);
+        let hedges = self.hedges.front().map(|&(at, _)| at);
+        let polls = self.polls.front().map(|&(at, _)| at + POLL_INTERVAL);
         let deadlines = self.deadlines().filter_map(|queue| Some(queue.started.front()?.0 + queue.delay));
-        slow.into_iter().chain(polls).chain(deadlines).min()
+        hedges.into_iter().chain(polls).chain(deadlines).min()
     }
 
     /// The start time of the oldest operation. As with [`Timers::next`], that operation may already have
@@ -135,13 +135,13 @@ mod tests {
         for index in 0..4 {
             timers.requests.start(MonoMicros(u64::from(index)), op(index));
         }
-        timers.slow.push_back((MonoMicros(50), op(3)));
+        timers.hedges.push_back((MonoMicros(50), op(3)));
         assert_eq!((timers.next(), timers.oldest()), (Some(MonoMicros(50)), Some(MonoMicros(0))));
         let is_in_flight = |id: OpId| id.index != 1;
         assert_eq!(timers.pop_due(MonoMicros(49), is_in_flight), None);
-        assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(3), Alarm::Slow)));
-        assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(0), Alarm::Deadline)));
-        assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(2), Alarm::Deadline)));
+        assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(3), TimerKind::Slow)));
+        assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(0), TimerKind::Deadline)));
+        assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(2), TimerKind::Deadline)));
         assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), None);
         assert_eq!((timers.next(), timers.oldest()), (Some(MonoMicros(103)), Some(MonoMicros(3))));
     }

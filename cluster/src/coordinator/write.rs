@@ -47,14 +47,14 @@ impl Coordinator {
         expiry: Option<UnixMillis>,
         level: impl Into<Level>,
     ) -> Option<OpId> {
-        self.hot.sample(now.mono, key, true);
-        let Level { consistency: level, quorums } = level.into();
+        self.hot_keys.sample(now.mono, key, true);
+        let Level { consistency: level, quorum_mode } = level.into();
         let origin = Origin::Client { tag, class: OperationClass::Write, level };
         if let (Some(_), Err(error)) = (value, limits::check_string(key.key)) {
             self.end(shell, origin, Outcome::Rejected(error));
             return None;
         }
-        let replicas = self.env.replicas(key, quorums);
+        let replicas = self.env.replicas(key, quorum_mode);
         let quorum = replicas.quorum(level);
         let replicas = if value.is_none() { replicas.for_read_or_delete(quorum) } else { replicas };
         if let Some(failure) = self.admission_error(&replicas, quorum) {
@@ -74,7 +74,7 @@ impl Coordinator {
         let action = write.advance(cx);
         let deadline = self.env.timers.requests.start(now.mono, op);
         self.operations.insert(op, key, origin, deadline, AnyOperation::Write(write));
-        self.conclude(shell, now, op, action);
+        self.execute_action(shell, now, op, action);
         Some(op)
     }
 }
@@ -250,8 +250,8 @@ impl WriteRound {
             Content::Applied => self.quorum.ack(index),
             Content::Superseded { by_rmw } => {
                 self.quorum.ack(index);
-                let by = if by_rmw { Superseded::ByRmw } else { Superseded::ByWrite };
-                self.superseded = self.superseded.max(by);
+                let superseded = if by_rmw { Superseded::ByRmw } else { Superseded::ByWrite };
+                self.superseded = self.superseded.max(superseded);
             }
             Content::Failed(reason) => {
                 self.full |= if matches!(reason, Reason::DiskFull { .. }) { bit(index) } else { 0 };
@@ -276,7 +276,7 @@ impl WriteRound {
     }
 
     /// Whether a required local commit is still outstanding.
-    pub(crate) fn is_storing(&self) -> bool {
+    pub(crate) fn is_storing_locally(&self) -> bool {
         self.required_local.is_some_and(|index| self.quorum.pending() & bit(index) != 0)
     }
 

@@ -14,25 +14,26 @@ struct Node {
     evictor: Evictor,
     limit: DataLimit,
     primary_slots: SlotSet,
-    ms: u64,
+    now_ms: u64,
 }
 
 impl Node {
     fn new(policy: &str) -> Node {
         let policy = EvictionPolicy::parse(policy).unwrap();
-        let limit = DataLimit { bytes: LIMIT_BYTES, policy, databases: 1, usage_bytes: 1 << 20 };
+        let limit = DataLimit { bytes: LIMIT_BYTES, policy, databases: 1, access_tracking_bytes: 1 << 20 };
         Node {
             store: Store::in_memory(),
             evictor: Evictor::default(),
             limit,
             primary_slots: (0..SLOTS).collect(),
-            ms: 1_000,
+            now_ms: 1_000,
         }
     }
 
     fn put(&mut self, key: KeyRef<'_>, expiry: Option<u64>, body: Body<'_>) {
-        self.ms += 1;
-        let (mut batch, version) = (self.store.batch(), Version { hlc: Hlc::from_millis(self.ms), node: 1 });
+        self.now_ms += 1;
+        let (mut batch, version) =
+            (self.store.batch(), Version { hlc: Hlc::from_millis(self.now_ms), node: 1 });
         batch.push(&Row { key, cell: Cell::Register, version, expiry: expiry.map(UnixMillis), body });
         self.store.commit(&mut batch).unwrap();
     }
@@ -42,17 +43,17 @@ impl Node {
     }
 
     /// Reads `keys` and returns how many exist.
-    fn get(&mut self, keys: Range<u32>) -> usize {
-        self.ms += 1_000;
-        let now = UnixMillis(self.ms);
-        self.store.access_stats().enable(now, self.limit.usage_bytes);
+    fn count_live(&mut self, keys: Range<u32>) -> usize {
+        self.now_ms += 1_000;
+        let now = UnixMillis(self.now_ms);
+        self.store.access_stats().enable(now, self.limit.access_tracking_bytes);
         let read = |key: &u32| self.store.try_read(KeyRef::new(0, &key.to_le_bytes())).unwrap().unwrap();
         keys.filter(|key| read(key).is_live(now)).count()
     }
 
     /// Runs the evictor until no step is due.
     fn run(&mut self) -> EvictionStatus {
-        let now = Now { mono: MonoMicros(self.ms * 1_000), wall: UnixMillis(self.ms) };
+        let now = Now { mono: MonoMicros(self.now_ms * 1_000), wall: UnixMillis(self.now_ms) };
         for _ in 0..100 {
             let step =
                 self.evictor.step(now, self.limit, self.store.bytes_written(), || self.primary_slots.clone());
@@ -71,9 +72,12 @@ fn eviction_stops_at_ninety_percent_of_the_limit() {
     for policy in ["allkeys-lru", "allkeys-lfu", "allkeys-random"] {
         let mut node = Node::new(policy);
         node.set(0..30_000, None);
-        let (status, left) = (node.run(), node.get(0..30_000));
-        assert!((8_800..9_200).contains(&left) && !status.is_over_limit, "{policy}: {left} {status:?}");
-        assert_eq!(status.evicted, 30_000 - left as u64);
+        let (status, remaining) = (node.run(), node.count_live(0..30_000));
+        assert!(
+            (8_800..9_200).contains(&remaining) && !status.is_over_limit,
+            "{policy}: {remaining} {status:?}"
+        );
+        assert_eq!(status.evicted, 30_000 - remaining as u64);
     }
 }
 
@@ -89,16 +93,16 @@ fn overwritten_and_expired_values_do_not_count_toward_the_limit() {
 
 #[test]
 fn lru_keeps_recently_read_keys_and_lfu_frequently_read_keys() {
-    let left = |policy| {
+    let remaining = |policy| {
         let mut node = Node::new(policy);
         node.set(0..12_000, None);
         for keys in [0..1_000, 0..1_000, 1_000..11_000, 11_000..12_000] {
-            node.get(keys);
+            node.count_live(keys);
         }
         node.run();
-        (node.get(0..1_000), node.get(11_000..12_000))
+        (node.count_live(0..1_000), node.count_live(11_000..12_000))
     };
-    assert_eq!([left("allkeys-lru"), left("allkeys-lfu")], [(0, 1_000), (1_000, 1_000)]);
+    assert_eq!([remaining("allkeys-lru"), remaining("allkeys-lfu")], [(0, 1_000), (1_000, 1_000)]);
 }
 
 #[test]
@@ -108,10 +112,13 @@ fn volatile_policies_never_evict_keys_without_an_expiry() {
     node.set(5_000..7_000, Some(1 << 41));
     node.set(7_000..12_000, Some(1 << 40));
     assert!(node.run().evicted > 2_000);
-    assert_eq!(node.get(0..7_000), 7_000);
+    assert_eq!(node.count_live(0..7_000), 7_000);
     node.set(12_000..20_000, None);
     node.run();
-    assert_eq!((node.get(0..5_000), node.get(5_000..12_000), node.get(12_000..20_000)), (5_000, 0, 8_000));
+    assert_eq!(
+        (node.count_live(0..5_000), node.count_live(5_000..12_000), node.count_live(12_000..20_000)),
+        (5_000, 0, 8_000)
+    );
     assert!(node.run().is_over_limit);
 }
 
@@ -122,7 +129,7 @@ fn under_noeviction_a_node_is_full_until_keys_expire_or_the_limit_is_removed() {
     assert!(!node.run().is_over_limit);
     node.set(9_800..11_000, Some(50_000));
     assert!(node.run().is_over_limit);
-    node.ms = 50_000;
+    node.now_ms = 50_000;
     assert!(!node.run().is_over_limit);
     node.limit.bytes = 1;
     assert!(node.run().is_over_limit);
@@ -157,5 +164,5 @@ fn evicting_an_oversized_key_evicts_no_others() {
     let mut node = Node::new("allkeys-lru");
     node.set(0..500, None);
     node.put(KeyRef::new(0, b"large"), None, Body::Value(&vec![0; 2_000_000]));
-    assert_eq!((node.run().evicted, node.get(0..500)), (1, 500));
+    assert_eq!((node.run().evicted, node.count_live(0..500)), (1, 500));
 }

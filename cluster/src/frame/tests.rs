@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-const SMALL: FrameLimits =
+const SMALL_LIMITS: FrameLimits =
     FrameLimits { message_bytes_max: 2_000_000, streams_max: 3, concurrent_bytes_max: 1_000_000 };
 
 type Message = (u8, Hlc, Vec<u8>);
@@ -18,23 +18,23 @@ fn buffered_bytes(reassembler: &Reassembler) -> usize {
 /// Decodes all of `bytes`, delivered in pieces of the given sizes as on a real link.
 fn read_all(limits: FrameLimits, bytes: &[u8], read_sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
     let mut reassembler = Reassembler::new(limits);
-    let (mut buffer, mut messages, mut at) = (Vec::new(), Vec::new(), 0);
-    for cut in read_sizes.iter().copied().cycle() {
-        let end = (at + cut.max(1)).min(bytes.len());
-        buffer.extend_from_slice(&bytes[at..end]);
-        at = end;
+    let (mut buffer, mut messages, mut offset) = (Vec::new(), Vec::new(), 0);
+    for read_size in read_sizes.iter().copied().cycle() {
+        let end = (offset + read_size.max(1)).min(bytes.len());
+        buffer.extend_from_slice(&bytes[offset..end]);
+        offset = end;
         loop {
-            let step = reassembler.next(&buffer)?;
-            let message = step.message.map(|m| (m.kind, m.hlc, m.payload.into_owned()));
-            let consumed = step.consumed;
-            assert!(consumed <= buffer.len() && step.needed <= FRAME_HEADER_BYTES + FRAME_BYTES_MAX);
+            let result = reassembler.next(&buffer)?;
+            let message = result.message.map(|m| (m.kind, m.hlc, m.payload.into_owned()));
+            let consumed = result.consumed;
+            assert!(consumed <= buffer.len() && result.needed <= FRAME_HEADER_BYTES + FRAME_BYTES_MAX);
             buffer.drain(..consumed);
             match message {
                 Some(message) => messages.push(message),
                 None => break,
             }
         }
-        if at == bytes.len() {
+        if offset == bytes.len() {
             break;
         }
     }
@@ -48,7 +48,7 @@ fn pattern(length: usize) -> Vec<u8> {
 /// Writes a complete message of any size.
 fn write(writer: &mut FrameWriter, kind: u8, hlc: Hlc, payload: &[u8], outbox: &mut Vec<u8>) {
     if !FrameWriter::needs_chunks(payload.len()) {
-        return FrameWriter::message(kind, hlc, &[payload], outbox);
+        return FrameWriter::write_message(kind, hlc, &[payload], outbox);
     }
     let (head, body) = payload.split_at(payload.len() / 3);
     let mut message = writer.begin(kind, head.to_vec(), body);
@@ -59,41 +59,41 @@ fn write(writer: &mut FrameWriter, kind: u8, hlc: Hlc, payload: &[u8], outbox: &
 #[test]
 fn a_small_message_is_one_frame_read_in_place() {
     let mut outbox = Vec::new();
-    FrameWriter::message(7, Hlc(99), &[b"head", b"", b"tail"], &mut outbox);
+    FrameWriter::write_message(7, Hlc(99), &[b"head", b"", b"tail"], &mut outbox);
     assert_eq!(outbox.len(), FRAME_HEADER_BYTES + 8);
     assert_eq!(&outbox[..6], [8, 0, 0, 0, 7, 0]);
-    let step = Reassembler::default().next(&outbox).unwrap();
-    let message = step.message.unwrap();
+    let result = Reassembler::default().next(&outbox).unwrap();
+    let message = result.message.unwrap();
     assert!(matches!(message.payload, Cow::Borrowed(b"headtail")));
-    assert_eq!((message.kind, message.hlc, step.consumed), (7, Hlc(99), outbox.len()));
+    assert_eq!((message.kind, message.hlc, result.consumed), (7, Hlc(99), outbox.len()));
 }
 
 #[test]
 fn an_incomplete_frame_reports_the_bytes_it_needs() {
     let mut outbox = Vec::new();
-    FrameWriter::message(1, Hlc(1), &[b"abcdef"], &mut outbox);
+    FrameWriter::write_message(1, Hlc(1), &[b"abcdef"], &mut outbox);
     let mut reassembler = Reassembler::default();
-    for cut in 0..outbox.len() {
-        let step = reassembler.next(&outbox[..cut]).unwrap();
-        let needed = if cut < FRAME_HEADER_BYTES { FRAME_HEADER_BYTES } else { outbox.len() };
-        assert_eq!(step, Reassembled { consumed: 0, message: None, needed });
+    for prefix_len in 0..outbox.len() {
+        let result = reassembler.next(&outbox[..prefix_len]).unwrap();
+        let needed = if prefix_len < FRAME_HEADER_BYTES { FRAME_HEADER_BYTES } else { outbox.len() };
+        assert_eq!(result, Reassembled { consumed: 0, message: None, needed });
     }
 }
 
 #[test]
 fn long_messages_interleave_with_each_other_and_with_short_ones() {
-    let (mut writer, mut outbox) = (FrameWriter::new(SMALL), Vec::new());
+    let (mut writer, mut outbox) = (FrameWriter::new(SMALL_LIMITS), Vec::new());
     let (first, second) = (pattern(700_000), pattern(900_000));
     let mut a = writer.begin(1, first[..10].to_vec(), &first[10..]);
     let mut b = writer.begin(2, Vec::new(), second.clone());
     let (mut a_done, mut b_done) = (false, false);
     while !(a_done && b_done) {
         a_done = a_done || writer.write_chunk(&mut a, Hlc(5), &mut outbox);
-        FrameWriter::message(9, Hlc(6), &[b"between"], &mut outbox);
+        FrameWriter::write_message(9, Hlc(6), &[b"between"], &mut outbox);
         write(&mut writer, 8, Hlc(6), &first[..300_000], &mut outbox);
         b_done = b_done || writer.write_chunk(&mut b, Hlc(7), &mut outbox);
     }
-    let messages = read_all(SMALL, &outbox, &[100_000]).unwrap();
+    let messages = read_all(SMALL_LIMITS, &outbox, &[100_000]).unwrap();
     let of_kind = |kind: u8| messages.iter().filter(|m| m.0 == kind).collect::<Vec<_>>();
     assert_eq!(of_kind(1), [&(1, Hlc(5), first.clone())]);
     assert_eq!(of_kind(2), [&(2, Hlc(7), second)]);
@@ -103,10 +103,10 @@ fn long_messages_interleave_with_each_other_and_with_short_ones() {
 
 #[test]
 fn smaller_messages_can_be_opened_alongside_the_largest() {
-    let mut writer = FrameWriter::new(SMALL);
+    let mut writer = FrameWriter::new(SMALL_LIMITS);
     assert!(
-        writer.is_within_limit(SMALL.message_bytes_max)
-            && !writer.is_within_limit(SMALL.message_bytes_max + 1)
+        writer.is_within_limit(SMALL_LIMITS.message_bytes_max)
+            && !writer.is_within_limit(SMALL_LIMITS.message_bytes_max + 1)
     );
     let _longest = writer.begin(1, Vec::new(), pattern(2_000_000));
     assert!(!writer.can_begin(1_000_001) && writer.can_begin(1_000_000));
@@ -126,12 +126,12 @@ fn a_peer_cannot_open_more_than_the_link_allows() {
         bytes.resize(FRAME_HEADER_BYTES + FRAME_BYTES_MAX, 0);
         bytes
     };
-    let mut reassembler = Reassembler::new(SMALL);
+    let mut reassembler = Reassembler::new(SMALL_LIMITS);
     for stream in 0..3 {
         assert!(reassembler.next(&chunk(stream, 300_000)).unwrap().message.is_none());
     }
     assert_eq!(reassembler.next(&chunk(3, 300_000)), Err(FrameError::OpenLimitExceeded));
-    let mut reassembler = Reassembler::new(SMALL);
+    let mut reassembler = Reassembler::new(SMALL_LIMITS);
     reassembler.next(&chunk(0, 2_000_000)).unwrap();
     reassembler.next(&chunk(1, 900_000)).unwrap();
     assert_eq!(reassembler.next(&chunk(2, 300_000)), Err(FrameError::OpenLimitExceeded));
@@ -139,7 +139,7 @@ fn a_peer_cannot_open_more_than_the_link_allows() {
         buffered_bytes(&reassembler) <= 2 * FRAME_BYTES_MAX,
         "memory is proportional to the bytes received"
     );
-    assert!(Reassembler::new(SMALL).next(&chunk(0, 2_000_001)).is_err());
+    assert!(Reassembler::new(SMALL_LIMITS).next(&chunk(0, 2_000_001)).is_err());
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn malformed_chunks_are_rejected() {
     let (mut writer, mut outbox) = (FrameWriter::default(), Vec::new());
     write(&mut writer, 1, Hlc(0), &pattern(600_000), &mut outbox);
     let frame = FRAME_HEADER_BYTES + FRAME_BYTES_MAX;
-    let assert_rejected = |bytes: &[u8]| assert!(read_all(SMALL, bytes, &[bytes.len()]).is_err());
+    let assert_rejected = |bytes: &[u8]| assert!(read_all(SMALL_LIMITS, bytes, &[bytes.len()]).is_err());
     assert_rejected(&outbox[frame..]);
     assert_rejected(&[&outbox[..frame], &outbox[..frame]].concat());
     let mut other_kind = outbox.clone();
@@ -176,13 +176,13 @@ proptest! {
         messages in vec(message(), 1..6),
         read_sizes in vec(1usize..300_000, 1..6),
     ) {
-        let (mut writer, mut outbox, mut expected) = (FrameWriter::new(SMALL), Vec::new(), Vec::new());
+        let (mut writer, mut outbox, mut expected) = (FrameWriter::new(SMALL_LIMITS), Vec::new(), Vec::new());
         for (kind, hlc, lengths) in messages {
             let parts: Vec<Vec<u8>> = lengths.into_iter().map(pattern).collect();
             write(&mut writer, kind, Hlc(hlc), &parts.concat(), &mut outbox);
             expected.push((kind, Hlc(hlc), parts.concat()));
         }
-        prop_assert_eq!(read_all(SMALL, &outbox, &read_sizes), Ok(expected));
+        prop_assert_eq!(read_all(SMALL_LIMITS, &outbox, &read_sizes), Ok(expected));
     }
 }
 
@@ -201,11 +201,11 @@ proptest! {
             bytes.extend_from_slice(&payload);
         }
         bytes.extend_from_slice(&noise);
-        let (mut reassembler, mut at) = (Reassembler::new(SMALL), 0);
-        while let Ok(step) = reassembler.next(&bytes[at..]) {
-            at += step.consumed;
-            prop_assert!(buffered_bytes(&reassembler) <= at);
-            if step.message.is_none() {
+        let (mut reassembler, mut offset) = (Reassembler::new(SMALL_LIMITS), 0);
+        while let Ok(result) = reassembler.next(&bytes[offset..]) {
+            offset += result.consumed;
+            prop_assert!(buffered_bytes(&reassembler) <= offset);
+            if result.message.is_none() {
                 break;
             }
         }

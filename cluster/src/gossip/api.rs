@@ -84,7 +84,7 @@ pub enum DownCause {
     /// It has announced that it is shutting down.
     Stopping,
     /// It has announced that its store has failed.
-    Failed,
+    StoreFailed,
 }
 
 /// This node's view of whether a peer is alive.

@@ -48,7 +48,7 @@ impl GossipEntry {
             return Err(Malformed);
         }
         let entry = GossipEntry { kind, version, value: reader.bytes(length)?.into() };
-        node_state::check(&entry)?;
+        node_state::validate(&entry)?;
         Ok(entry)
     }
 }
@@ -99,7 +99,7 @@ impl GossipEntries {
     /// entry changed, which should then be piggybacked on other messages. Does nothing if the result would
     /// exceed the size limits.
     pub(super) fn merge(&mut self, entries: &Arc<[GossipEntry]>) -> bool {
-        if self.list.is_empty() && is_bounded(entries) {
+        if self.list.is_empty() && is_within_limits(entries) {
             self.replace(Arc::clone(entries));
             return entries.iter().any(|entry| node_state::is_urgent(entry.kind));
         }
@@ -111,12 +111,12 @@ impl GossipEntries {
         let mut is_urgent = false;
         for entry in entries.iter() {
             match merged.binary_search_by_key(&entry.kind, |existing| existing.kind) {
-                Err(at) => {
+                Err(index) => {
                     is_urgent |= node_state::is_urgent(entry.kind);
-                    merged.insert(at, entry.clone());
+                    merged.insert(index, entry.clone());
                 }
-                Ok(at) => {
-                    let Some(existing) = merged.get_mut(at) else { continue };
+                Ok(index) => {
+                    let Some(existing) = merged.get_mut(index) else { continue };
                     // Equal versions have equal values unless a node misbehaves. The greater value then wins
                     // everywhere.
                     if (entry.version, &entry.value) > (existing.version, &existing.value) {
@@ -126,7 +126,7 @@ impl GossipEntries {
                 }
             }
         }
-        if !is_bounded(&merged) {
+        if !is_within_limits(&merged) {
             return false;
         }
         self.replace(merged.into());
@@ -140,7 +140,7 @@ impl GossipEntries {
 }
 
 /// Whether `entries` are within the per-node limits.
-pub(super) fn is_bounded(entries: &[GossipEntry]) -> bool {
+pub(super) fn is_within_limits(entries: &[GossipEntry]) -> bool {
     let bytes: usize = entries.iter().map(|entry| entry.value.len()).sum();
     entries.len() <= ENTRIES_MAX && bytes <= NODE_BYTES_MAX
 }

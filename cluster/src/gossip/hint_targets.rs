@@ -59,10 +59,12 @@ mod tests {
     fn a_truncated_set_may_include_any_node() {
         let targets = |count: u64| HintTargetSet::new((1..=count).map(NodeId));
         assert!(targets(0).is_empty() && targets(0) == HintTargetSet::default());
-        for (count, included, others) in [(0, 0, false), (2, 2, false), (16, 16, false), (17, 17, true)] {
+        for (count, included, may_include_others) in
+            [(0, 0, false), (2, 2, false), (16, 16, false), (17, 17, true)]
+        {
             let targets = targets(count);
             assert!((1..=included).all(|node| targets.may_include(NodeId(node))));
-            assert_eq!(targets.may_include(NodeId(99)), others);
+            assert_eq!(targets.may_include(NodeId(99)), may_include_others);
             let mut bytes = Vec::new();
             targets.encode(&mut bytes);
             let mut reader = Reader::new(&bytes);

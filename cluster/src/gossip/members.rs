@@ -50,9 +50,9 @@ impl Members {
     }
 
     /// The index of `id`. `likely_index` is tried first.
-    pub(super) fn find(&self, hint: usize, id: NodeId) -> Option<usize> {
-        if self.list.get(hint).is_some_and(|peer| peer.id == id) {
-            return Some(hint);
+    pub(super) fn find(&self, likely_index: usize, id: NodeId) -> Option<usize> {
+        if self.list.get(likely_index).is_some_and(|peer| peer.id == id) {
+            return Some(likely_index);
         }
         self.list.binary_search_by_key(&id, |peer| peer.id).ok()
     }
@@ -67,12 +67,12 @@ impl Members {
 
     /// Adds and removes members to match `topology`. This node is always kept.
     pub(super) fn sync_with(&mut self, topology: &Topology) {
-        let own = self.own().id;
+        let own_id = self.own().id;
         let mut ids: BTreeSet<NodeId> =
-            topology.current_members().map(|member| member.id).chain([own]).collect();
+            topology.current_members().map(|member| member.id).chain([own_id]).collect();
         self.list.retain(|peer| ids.remove(&peer.id));
         self.list.extend(ids.into_iter().map(Peer::new));
         self.list.sort_unstable_by_key(|peer| peer.id);
-        self.own = self.find(0, own).expect("this node is always in the list");
+        self.own = self.find(0, own_id).expect("this node is always in the list");
     }
 }

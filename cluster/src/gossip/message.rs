@@ -14,7 +14,7 @@
 
 use std::sync::Arc;
 
-use super::entry::{ENTRIES_MAX, GossipEntry, is_bounded};
+use super::entry::{ENTRIES_MAX, GossipEntry, is_within_limits};
 use super::node_state::TopologyFingerprint;
 use super::peer::{Heartbeat, Peer};
 use crate::node::NodeId;
@@ -30,7 +30,7 @@ const HEADER_BYTES_MAX: usize = 1 + 10 + 8 + 2 + 2;
 /// Minimum size of a digest, which bounds the number of digests in a message.
 const DIGEST_BYTES_MIN: usize = 4;
 /// Approximate number of digests that fit in a message in a large cluster.
-const DIGESTS_LIKELY_MAX: usize = 2_600;
+const DIGESTS_PER_MESSAGE_ESTIMATE: usize = 2_600;
 /// Maximum size of a digest.
 pub(super) const DIGEST_BYTES_MAX: usize = 40;
 
@@ -63,7 +63,7 @@ pub struct Delta {
     /// The incarnation that published the entries.
     pub incarnation: u64,
     /// The delta contains all entries above this version that the sender has.
-    pub after: u64,
+    pub after_version: u64,
     /// The entries, sorted by kind.
     pub entries: Arc<[GossipEntry]>,
 }
@@ -90,10 +90,10 @@ impl GossipMessage {
         });
         put_varint(out, self.topology.epoch);
         out.extend_from_slice(&self.topology.digest.to_le_bytes());
-        let mut previous = 0u64;
+        let mut previous_id = 0u64;
         let mut put_id = |out: &mut Vec<u8>, id: NodeId| {
-            put_varint(out, id.0.wrapping_sub(previous));
-            previous = id.0;
+            put_varint(out, id.0.wrapping_sub(previous_id));
+            previous_id = id.0;
         };
         put_count(out, self.digests.len());
         for digest in &self.digests {
@@ -106,7 +106,7 @@ impl GossipMessage {
         for delta in &self.deltas {
             put_id(out, delta.id);
             put_varint(out, delta.incarnation);
-            put_varint(out, delta.after);
+            put_varint(out, delta.after_version);
             out.push(u8::try_from(delta.entries.len()).expect("a node has at most ENTRIES_MAX entries"));
             delta.entries.iter().for_each(|entry| entry.encode(out));
         }
@@ -114,16 +114,16 @@ impl GossipMessage {
 
     /// How many bytes [`GossipMessage::encode`] appends.
     pub fn encoded_bytes(&self) -> usize {
-        let mut previous = NodeId(0);
+        let mut previous_id = NodeId(0);
         let mut bytes = 1 + varint_bytes(self.topology.epoch) + 8 + 2 + 2;
         for digest in &self.digests {
-            bytes += digest_bytes(digest, previous);
-            previous = digest.id;
+            bytes += digest_bytes(digest, previous_id);
+            previous_id = digest.id;
         }
         for delta in &self.deltas {
-            bytes += delta_header_bytes(delta, previous);
+            bytes += delta_header_bytes(delta, previous_id);
             bytes += delta.entries.iter().map(GossipEntry::encoded_bytes).sum::<usize>();
-            previous = delta.id;
+            previous_id = delta.id;
         }
         bytes
     }
@@ -144,10 +144,10 @@ impl GossipMessage {
             _ => return Err(Malformed),
         };
         let topology = TopologyFingerprint { epoch: reader.varint()?, digest: reader.u64()? };
-        let mut previous = 0u64;
+        let mut previous_id = 0u64;
         let mut id = |reader: &mut Reader<'_>| {
-            previous = previous.wrapping_add(reader.varint()?);
-            NodeId::new(previous).ok_or(Malformed)
+            previous_id = previous_id.wrapping_add(reader.varint()?);
+            NodeId::new(previous_id).ok_or(Malformed)
         };
         let digests = reader.list(MESSAGE_BYTES_MAX / DIGEST_BYTES_MIN, |reader| {
             Ok(Digest {
@@ -158,17 +158,17 @@ impl GossipMessage {
         })?;
         let deltas = reader.list(MESSAGE_BYTES_MAX / DIGEST_BYTES_MIN, |reader| {
             let id = id(reader)?;
-            let (incarnation, after) = (reader.varint()?, reader.varint()?);
+            let (incarnation, after_version) = (reader.varint()?, reader.varint()?);
             let count = usize::from(reader.u8()?);
             if count > ENTRIES_MAX {
                 return Err(Malformed);
             }
             let entries =
                 (0..count).map(|_| GossipEntry::decode(reader)).collect::<Result<Arc<[GossipEntry]>, _>>()?;
-            let is_valid = is_bounded(&entries)
+            let is_valid = is_within_limits(&entries)
                 && entries.is_sorted_by(|a, b| a.kind < b.kind)
-                && entries.iter().all(|entry| entry.version > after);
-            if is_valid { Ok(Delta { id, incarnation, after, entries }) } else { Err(Malformed) }
+                && entries.iter().all(|entry| entry.version > after_version);
+            if is_valid { Ok(Delta { id, incarnation, after_version, entries }) } else { Err(Malformed) }
         })?;
         reader.end()?;
         Ok(GossipMessage { step, topology, digests, deltas })
@@ -180,15 +180,19 @@ pub(super) struct MessageBuilder {
     message: GossipMessage,
     /// Remaining capacity, in bytes.
     remaining_bytes: usize,
-    previous: NodeId,
+    previous_id: NodeId,
 }
 
 impl MessageBuilder {
     /// Creates a builder with space reserved for `digests` digests, or for as many as can fit.
     pub(super) fn new(step: GossipStep, topology: TopologyFingerprint, digests: usize) -> MessageBuilder {
-        let digests = Vec::with_capacity(digests.min(DIGESTS_LIKELY_MAX));
+        let digests = Vec::with_capacity(digests.min(DIGESTS_PER_MESSAGE_ESTIMATE));
         let message = GossipMessage { step, topology, digests, deltas: Vec::new() };
-        MessageBuilder { message, remaining_bytes: MESSAGE_BYTES_MAX - HEADER_BYTES_MAX, previous: NodeId(0) }
+        MessageBuilder {
+            message,
+            remaining_bytes: MESSAGE_BYTES_MAX - HEADER_BYTES_MAX,
+            previous_id: NodeId(0),
+        }
     }
 
     /// Remaining capacity, in bytes.
@@ -197,30 +201,30 @@ impl MessageBuilder {
     }
 
     /// Adds a digest if it fits, and returns whether it did.
-    pub(super) fn digest(&mut self, digest: Digest) -> bool {
-        let bytes = digest_bytes(&digest, self.previous);
+    pub(super) fn add_digest(&mut self, digest: Digest) -> bool {
+        let bytes = digest_bytes(&digest, self.previous_id);
         let reserved =
             if self.message.step == GossipStep::Syn { 0 } else { MESSAGE_BYTES_MAX - ACK_DIGESTS_BYTES_MAX };
         if bytes + reserved > self.remaining_bytes {
             return false;
         }
         self.remaining_bytes -= bytes;
-        self.previous = digest.id;
+        self.previous_id = digest.id;
         self.message.digests.push(digest);
         true
     }
 
     /// Adds all entries of `peer` above version `after_version` if they fit, and returns whether they did.
-    pub(super) fn delta(&mut self, peer: &Peer, after: u64) -> bool {
-        let entries = peer.entries.newer_than(after);
-        let delta = Delta { id: peer.id, incarnation: peer.heartbeat.incarnation, after, entries };
-        let bytes = delta_header_bytes(&delta, self.previous)
+    pub(super) fn add_delta(&mut self, peer: &Peer, after_version: u64) -> bool {
+        let entries = peer.entries.newer_than(after_version);
+        let delta = Delta { id: peer.id, incarnation: peer.heartbeat.incarnation, after_version, entries };
+        let bytes = delta_header_bytes(&delta, self.previous_id)
             + delta.entries.iter().map(GossipEntry::encoded_bytes).sum::<usize>();
         if bytes > self.remaining_bytes {
             return false;
         }
         self.remaining_bytes -= bytes;
-        self.previous = delta.id;
+        self.previous_id = delta.id;
         self.message.deltas.push(delta);
         true
     }
@@ -235,19 +239,19 @@ impl MessageBuilder {
     }
 }
 
-fn id_bytes(id: NodeId, previous: NodeId) -> usize {
-    varint_bytes(id.0.wrapping_sub(previous.0))
+fn id_bytes(id: NodeId, previous_id: NodeId) -> usize {
+    varint_bytes(id.0.wrapping_sub(previous_id.0))
 }
 
-fn digest_bytes(digest: &Digest, previous: NodeId) -> usize {
+fn digest_bytes(digest: &Digest, previous_id: NodeId) -> usize {
     let Heartbeat { incarnation, counter } = digest.heartbeat;
-    id_bytes(digest.id, previous)
+    id_bytes(digest.id, previous_id)
         + varint_bytes(incarnation)
         + varint_bytes(counter)
         + varint_bytes(digest.version)
 }
 
 /// The size of a delta, excluding its entries.
-fn delta_header_bytes(delta: &Delta, previous: NodeId) -> usize {
-    id_bytes(delta.id, previous) + varint_bytes(delta.incarnation) + varint_bytes(delta.after) + 1
+fn delta_header_bytes(delta: &Delta, previous_id: NodeId) -> usize {
+    id_bytes(delta.id, previous_id) + varint_bytes(delta.incarnation) + varint_bytes(delta.after_version) + 1
 }

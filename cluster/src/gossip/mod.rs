@@ -81,7 +81,7 @@ pub const TOPOLOGIES_PER_ROUND_MAX: usize = 3;
 #[derive(Clone, Debug)]
 pub struct Gossip {
     settings: GossipSettings,
-    random: fastrand::Rng,
+    rng: fastrand::Rng,
     members: Members,
     /// This node's own state, including changes that are not published yet.
     node_state: NodeState,
@@ -100,7 +100,7 @@ pub struct Gossip {
     /// The members with piggybacked updates, each with the round in which the update arrived.
     piggybacked: VecDeque<(NodeId, u64)>,
     /// The peers that were sent the topology in this round.
-    sent_topology: Vec<NodeId>,
+    topology_recipients: Vec<NodeId>,
 }
 
 impl Gossip {
@@ -111,7 +111,7 @@ impl Gossip {
         own.heartbeat.incarnation = options.incarnation;
         let mut gossip = Gossip {
             settings: options.settings.clamped(),
-            random: fastrand::Rng::with_seed(options.random_seed),
+            rng: fastrand::Rng::with_seed(options.random_seed),
             members: Members::new(own),
             node_state: options.node_state,
             published_at: now,
@@ -122,10 +122,10 @@ impl Gossip {
             resumed_at: now,
             page_start: 0,
             piggybacked: VecDeque::new(),
-            sent_topology: Vec::new(),
+            topology_recipients: Vec::new(),
         };
         gossip.set_topology(now, topology);
-        gossip.page_start = gossip.random.usize(..gossip.members.len());
+        gossip.page_start = gossip.rng.usize(..gossip.members.len());
         gossip
     }
 
@@ -175,7 +175,7 @@ impl Gossip {
         let own = self.members.own().id;
         let is_live_peer = |peer: &&Peer| peer.id != own && peer.liveness == Liveness::Up;
         let live = self.members.iter().filter(is_live_peer).map(|peer| peer.id);
-        for to in self.random.choose_multiple(live, ANNOUNCE_PEERS_MAX) {
+        for to in self.rng.choose_multiple(live, ANNOUNCE_PEERS_MAX) {
             effects.push(self.push_state(to));
         }
     }
@@ -183,8 +183,8 @@ impl Gossip {
     /// Sends this node's heartbeat and state to `to`, outside of a round.
     pub fn push_state(&self, to: NodeId) -> GossipEffect {
         let mut builder = MessageBuilder::new(GossipStep::Ack2, self.topology, 1);
-        builder.digest(self.members.own().digest());
-        builder.delta(self.members.own(), 0);
+        builder.add_digest(self.members.own().digest());
+        builder.add_delta(self.members.own(), 0);
         GossipEffect::Send { to, message: builder.finish() }
     }
 
@@ -202,12 +202,12 @@ impl Gossip {
         }
         let next = self.due_at.plus_millis(self.settings.interval_ms);
         self.due_at = if next > now { next } else { now.plus_millis(self.settings.interval_ms) };
-        self.sent_topology.clear();
+        self.topology_recipients.clear();
         self.members.own_mut().heartbeat.counter += 1;
         self.publish(now);
         self.detect_failures(now, effects);
-        for to in self.targets() {
-            effects.push(GossipEffect::Send { to, message: self.syn() });
+        for to in self.select_targets() {
+            effects.push(GossipEffect::Send { to, message: self.build_syn() });
         }
     }
 
@@ -224,7 +224,7 @@ impl Gossip {
         }
         self.detect_pause(now);
         self.compare_topologies(from, message.topology, effects);
-        let differences = self.compare(now, from, message, effects);
+        let differences = self.compare_digests(now, from, message, effects);
         for delta in &message.deltas {
             self.apply_delta(delta, effects);
         }
@@ -236,7 +236,7 @@ impl Gossip {
     /// Records direct evidence that `peer` is alive, such as a frame from it. Resets its phi, but does not
     /// mark it up.
     pub fn record_contact(&mut self, peer: NodeId, now: MonoMicros) {
-        if let Some(peer) = self.members.find(0, peer).and_then(|at| self.members.get_mut(at)) {
+        if let Some(peer) = self.members.find(0, peer).and_then(|index| self.members.get_mut(index)) {
             peer.record_contact(now);
         }
     }
@@ -244,8 +244,8 @@ impl Gossip {
     /// The liveness of `peer`, or `Unknown` for a non-member. This node is always up.
     pub fn liveness(&self, peer: NodeId) -> Liveness {
         match self.members.find(0, peer) {
-            Some(at) if at == self.members.own_index() => Liveness::Up,
-            Some(at) => self.members.get(at).map_or(Liveness::Unknown, |peer| peer.liveness),
+            Some(index) if index == self.members.own_index() => Liveness::Up,
+            Some(index) => self.members.get(index).map_or(Liveness::Unknown, |peer| peer.liveness),
             None => Liveness::Unknown,
         }
     }
@@ -266,8 +266,11 @@ impl Gossip {
 
     /// This node's view of all other members, sorted by ID.
     pub fn peers(&self, now: MonoMicros) -> impl Iterator<Item = PeerView> {
-        let (at, own) = (self.detector_time(now), self.members.own().id);
-        self.members.iter().filter(move |peer| peer.id != own).map(move |peer| peer.view(at, &self.settings))
+        let (time, own) = (self.detector_time(now), self.members.own().id);
+        self.members
+            .iter()
+            .filter(move |peer| peer.id != own)
+            .map(move |peer| peer.view(time, &self.settings))
     }
 
     fn detector_time(&self, now: MonoMicros) -> DetectorTime {
@@ -289,7 +292,7 @@ impl Gossip {
         self.node_state.topology = self.topology;
         let is_due = now.micros_since(self.published_at) >= self.intervals_us(LAZY_PUBLISH_INTERVALS);
         let entries = &mut self.members.own_mut().entries;
-        let changed = self.node_state.values().into_iter().filter(|(kind, value)| {
+        let changed = self.node_state.encode_values().into_iter().filter(|(kind, value)| {
             entries
                 .value(*kind)
                 .is_none_or(|old| old != &**value && (is_due || !node_state::is_lazy(*kind, old, value)))
@@ -305,62 +308,62 @@ impl Gossip {
 
     /// Runs the failure detector on every peer.
     fn detect_failures(&mut self, now: MonoMicros, effects: &mut Vec<GossipEffect>) {
-        let (at, settings) = (self.detector_time(now), self.settings);
+        let (time, settings) = (self.detector_time(now), self.settings);
         if now.micros_since(self.resumed_at) < self.intervals_us(PAUSE_INTERVALS) {
             return;
         }
         for peer in self.members.iter_mut() {
-            if let Some(cause) = peer.detect_failure(at, &settings) {
+            if let Some(cause) = peer.detect_failure(time, &settings) {
                 effects.push(GossipEffect::Down { peer: peer.id, cause });
             }
         }
     }
 
     /// Selects the peers to contact in this round.
-    fn targets(&mut self) -> Vec<NodeId> {
+    fn select_targets(&mut self) -> Vec<NodeId> {
         let own = self.members.own().id;
         let (mut live, mut down) = (Vec::new(), Vec::new());
         for peer in self.members.iter().filter(|peer| peer.id != own) {
             if peer.liveness == Liveness::Up { &mut live } else { &mut down }.push(peer.id);
         }
-        let mut targets = self.random.choose_multiple(live.iter().copied(), self.settings.fan_out);
+        let mut targets = self.rng.choose_multiple(live.iter().copied(), self.settings.fan_out);
         // If too few peers are up, down peers make up the fan-out. This is how a node that has just started
         // finds the others.
-        let missing = self.settings.fan_out - targets.len();
-        let should_probe_down = self.random.usize(..=live.len()) < down.len();
-        let others = live.len() + down.len();
-        targets.extend(self.random.choose_multiple(down, missing.max(usize::from(should_probe_down))));
+        let shortfall = self.settings.fan_out - targets.len();
+        let should_probe_down = self.rng.usize(..=live.len()) < down.len();
+        let peer_count = live.len() + down.len();
+        targets.extend(self.rng.choose_multiple(down, shortfall.max(usize::from(should_probe_down))));
         let has_seed = self.seeds.iter().any(|seed| targets.contains(seed));
-        if !has_seed && self.random.usize(..others.max(1)) < self.seeds.len() {
-            targets.extend(self.random.choice(self.seeds.iter().copied()));
+        if !has_seed && self.rng.usize(..peer_count.max(1)) < self.seeds.len() {
+            targets.extend(self.rng.choice(self.seeds.iter().copied()));
         }
         targets
     }
 
     /// Builds a SYN with the digests of this node, the members with piggybacked updates, and the next page of
     /// members.
-    fn syn(&mut self) -> GossipMessage {
+    fn build_syn(&mut self) -> GossipMessage {
         let mut builder = MessageBuilder::new(GossipStep::Syn, self.topology, self.members.len());
         let (members, own) = (&self.members, self.members.own_index());
-        builder.digest(members.own().digest());
+        builder.add_digest(members.own().digest());
         if members.len() * DIGEST_BYTES_MAX > builder.remaining_bytes() {
-            let oldest = members.own().heartbeat.counter.saturating_sub(PIGGYBACK_ROUNDS);
-            self.piggybacked.retain(|&(_, round)| round >= oldest);
+            let oldest_round = members.own().heartbeat.counter.saturating_sub(PIGGYBACK_ROUNDS);
+            self.piggybacked.retain(|&(_, round)| round >= oldest_round);
             for &(id, _) in &self.piggybacked {
-                if let Some(peer) = members.find(0, id).and_then(|at| members.get(at)) {
-                    builder.digest(peer.digest());
+                if let Some(peer) = members.find(0, id).and_then(|index| members.get(index)) {
+                    builder.add_digest(peer.digest());
                 }
             }
         }
         let page = (0..members.len()).map(|offset| (self.page_start + offset) % members.len());
-        let mut taken = 0;
-        for at in page {
-            if at != own && !members.get(at).is_some_and(|peer| builder.digest(peer.digest())) {
+        let mut visited = 0;
+        for index in page {
+            if index != own && !members.get(index).is_some_and(|peer| builder.add_digest(peer.digest())) {
                 break;
             }
-            taken += 1;
+            visited += 1;
         }
-        self.page_start = (self.page_start + taken) % members.len();
+        self.page_start = (self.page_start + visited) % members.len();
         builder.finish()
     }
 
@@ -372,15 +375,15 @@ impl Gossip {
         effects: &mut Vec<GossipEffect>,
     ) {
         let is_needed = theirs != self.topology && theirs.epoch <= self.topology.epoch;
-        let may_send = self.sent_topology.len() < TOPOLOGIES_PER_ROUND_MAX;
-        if is_needed && may_send && !self.sent_topology.contains(&from) {
-            self.sent_topology.push(from);
+        let may_send = self.topology_recipients.len() < TOPOLOGIES_PER_ROUND_MAX;
+        if is_needed && may_send && !self.topology_recipients.contains(&from) {
+            self.topology_recipients.push(from);
             effects.push(GossipEffect::SendTopology { to: from });
         }
     }
 
     /// Applies the heartbeats in `message`, and compares its digests with the local state.
-    fn compare(
+    fn compare_digests(
         &mut self,
         now: MonoMicros,
         from: NodeId,
@@ -389,24 +392,24 @@ impl Gossip {
     ) -> Differences {
         let (time, settings, own) = (self.detector_time(now), self.settings, self.members.own_index());
         let mut differences = Differences::default();
-        let mut hint = 0;
+        let mut likely_index = 0;
         for digest in &message.digests {
-            let Some(at) = self.members.find(hint, digest.id) else { continue };
-            hint = at + 1;
-            let Some(peer) = self.members.get_mut(at) else { continue };
+            let Some(index) = self.members.find(likely_index, digest.id) else { continue };
+            likely_index = index + 1;
+            let Some(peer) = self.members.get_mut(index) else { continue };
             let previous_incarnation = peer.heartbeat.incarnation;
-            if at != own && peer.record_heartbeat(time, &settings, digest.heartbeat, digest.id == from) {
+            if index != own && peer.record_heartbeat(time, &settings, digest.heartbeat, digest.id == from) {
                 effects.push(GossipEffect::Up { peer: digest.id });
             }
             let theirs = (digest.heartbeat.incarnation, digest.version);
             let ours = peer.known_version();
             if ours > theirs {
                 let after = if ours.0 == theirs.0 { digest.version } else { 0 };
-                differences.deltas_to_send.push((at, after));
+                differences.deltas_to_send.push((index, after));
             }
             // A reply always includes this node's own digest.
-            if at != own && (peer.heartbeat > digest.heartbeat || ours < theirs) {
-                differences.digests_to_send.push(at);
+            if index != own && (peer.heartbeat > digest.heartbeat || ours < theirs) {
+                differences.digests_to_send.push(index);
             }
             if previous_incarnation != 0 && previous_incarnation < peer.heartbeat.incarnation {
                 self.piggyback(digest.id);
@@ -425,16 +428,17 @@ impl Gossip {
             }
             GossipStep::Ack | GossipStep::Ack2 => return None,
         };
-        builder.digest(self.members.own().digest());
+        builder.add_digest(self.members.own().digest());
         if step == GossipStep::Syn {
-            let digests_to_send = differences.digests_to_send.iter().filter_map(|&at| self.members.get(at));
+            let digests_to_send =
+                differences.digests_to_send.iter().filter_map(|&index| self.members.get(index));
             // Digests that do not fit are left for a later exchange.
-            let _ = digests_to_send.map(Peer::digest).all(|digest| builder.digest(digest));
+            let _ = digests_to_send.map(Peer::digest).all(|digest| builder.add_digest(digest));
         }
         // Incremental updates take priority over the full state of members that the peer does not know.
         differences.deltas_to_send.sort_by_key(|&(_, after)| after == 0);
-        for (at, after) in differences.deltas_to_send {
-            if !self.members.get(at).is_some_and(|peer| builder.delta(peer, after)) {
+        for (index, after) in differences.deltas_to_send {
+            if !self.members.get(index).is_some_and(|peer| builder.add_delta(peer, after)) {
                 break;
             }
         }
@@ -442,10 +446,11 @@ impl Gossip {
     }
 
     fn apply_delta(&mut self, delta: &Delta, effects: &mut Vec<GossipEffect>) {
-        let Some(at) = self.members.find(0, delta.id).filter(|at| *at != self.members.own_index()) else {
+        let Some(index) = self.members.find(0, delta.id).filter(|index| *index != self.members.own_index())
+        else {
             return;
         };
-        let Some(peer) = self.members.get_mut(at) else { return };
+        let Some(peer) = self.members.get_mut(index) else { return };
         let is_urgent = peer.apply_delta(delta);
         if let Some(cause) = peer.poll_out_of_service() {
             effects.push(GossipEffect::Down { peer: delta.id, cause });
@@ -462,7 +467,7 @@ impl Gossip {
     }
 
     fn piggyback(&mut self, id: NodeId) {
-        self.piggybacked.retain(|&(known, _)| known != id);
+        self.piggybacked.retain(|&(queued, _)| queued != id);
         self.piggybacked.push_back((id, self.members.own().heartbeat.counter));
         if self.piggybacked.len() > PIGGYBACK_MEMBERS_MAX {
             self.piggybacked.pop_front();

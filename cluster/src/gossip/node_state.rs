@@ -114,7 +114,7 @@ pub struct NodeState {
 
 impl NodeState {
     /// The encoded entry values, sorted by kind.
-    pub(super) fn values(&self) -> [(u8, Vec<u8>); 15] {
+    pub(super) fn encode_values(&self) -> [(u8, Vec<u8>); 15] {
         let endpoint = |endpoint: &Endpoint| {
             let mut out = Vec::new();
             endpoint.encode(&mut out);
@@ -185,21 +185,21 @@ impl NodeState {
             value(&mut Reader::new(entries.value(kind)?)).ok()
         }
         Some(NodeState {
-            is_stopping: read(entries, kind::IS_STOPPING, flag)?,
+            is_stopping: read(entries, kind::IS_STOPPING, read_flag)?,
             store: store_health(entries),
-            is_incomplete: read(entries, kind::IS_INCOMPLETE, flag)?,
+            is_incomplete: read(entries, kind::IS_INCOMPLETE, read_flag)?,
             client_addr: read(entries, kind::CLIENT_ADDR, Endpoint::decode)?,
             peer_addr: read(entries, kind::PEER_ADDR, Endpoint::decode)?,
             rack: read(entries, kind::RACK, rack)?,
             weight: read(entries, kind::WEIGHT, Reader::u32)?,
-            topology: read(entries, kind::TOPOLOGY, fingerprint)?,
-            build: read(entries, kind::BUILD, label)?,
+            topology: read(entries, kind::TOPOLOGY, read_fingerprint)?,
+            build: read(entries, kind::BUILD, read_label)?,
             load: read(entries, kind::LOAD, Reader::u64)?,
             oldest_hint: read(entries, kind::OLDEST_HINT, oldest_hint)?,
             // Older versions do not publish this entry.
             hint_targets: hint_targets(entries).unwrap_or_default(),
             retention_floor: read(entries, kind::RETENTION_FLOOR, retention_floor).flatten(),
-            expiry_votes: read(entries, kind::EXPIRY_VOTES, votes).unwrap_or_default(),
+            expiry_votes: read(entries, kind::EXPIRY_VOTES, read_expiry_votes).unwrap_or_default(),
             progress: read(entries, kind::PROGRESS, progress)?,
         })
     }
@@ -238,21 +238,21 @@ pub(super) fn is_urgent(kind: u8) -> bool {
 }
 
 /// Rejects an entry of a known kind whose value is malformed.
-pub(super) fn check(entry: &GossipEntry) -> Result<(), Malformed> {
+pub(super) fn validate(entry: &GossipEntry) -> Result<(), Malformed> {
     let mut reader = Reader::new(&entry.value);
     match entry.kind {
-        kind::IS_STOPPING => flag(&mut reader).map(|_| ())?,
+        kind::IS_STOPPING => read_flag(&mut reader).map(|_| ())?,
         kind::CLIENT_ADDR | kind::PEER_ADDR => Endpoint::decode(&mut reader).map(|_| ())?,
         kind::RACK => rack(&mut reader).map(|_| ())?,
         kind::WEIGHT => reader.u32().map(|_| ())?,
-        kind::TOPOLOGY => fingerprint(&mut reader).map(|_| ())?,
-        kind::BUILD => label(&mut reader).map(|_| ())?,
+        kind::TOPOLOGY => read_fingerprint(&mut reader).map(|_| ())?,
+        kind::BUILD => read_label(&mut reader).map(|_| ())?,
         kind::LOAD => reader.u64().map(|_| ())?,
         kind::OLDEST_HINT => oldest_hint(&mut reader).map(|_| ())?,
         kind::RETENTION_FLOOR => retention_floor(&mut reader).map(|_| ())?,
         kind::STORE => store(&mut reader).map(|_| ())?,
-        kind::IS_INCOMPLETE => flag(&mut reader).map(|_| ())?,
-        kind::EXPIRY_VOTES => votes(&mut reader).map(|_| ())?,
+        kind::IS_INCOMPLETE => read_flag(&mut reader).map(|_| ())?,
+        kind::EXPIRY_VOTES => read_expiry_votes(&mut reader).map(|_| ())?,
         kind::HINT_TARGETS => HintTargetSet::decode(&mut reader).map(|_| ())?,
         kind::PROGRESS => progress(&mut reader).map(|_| ())?,
         _ => return Ok(()),
@@ -260,7 +260,7 @@ pub(super) fn check(entry: &GossipEntry) -> Result<(), Malformed> {
     reader.end()
 }
 
-fn flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
+fn read_flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
     match reader.u8()? {
         0 => Ok(false),
         1 => Ok(true),
@@ -277,15 +277,15 @@ fn store(reader: &mut Reader<'_>) -> Result<StoreHealth, Malformed> {
     }
 }
 
-fn label(reader: &mut Reader<'_>) -> Result<String, Malformed> {
+fn read_label(reader: &mut Reader<'_>) -> Result<String, Malformed> {
     reader.text(LABEL_BYTES_MAX)
 }
 
 fn rack(reader: &mut Reader<'_>) -> Result<Option<String>, Malformed> {
-    reader.option(label)
+    reader.option(read_label)
 }
 
-fn fingerprint(reader: &mut Reader<'_>) -> Result<TopologyFingerprint, Malformed> {
+fn read_fingerprint(reader: &mut Reader<'_>) -> Result<TopologyFingerprint, Malformed> {
     Ok(TopologyFingerprint { epoch: reader.u64()?, digest: reader.u64()? })
 }
 
@@ -293,7 +293,7 @@ fn oldest_hint(reader: &mut Reader<'_>) -> Result<Option<UnixMillis>, Malformed>
     reader.option(|reader| reader.u64().map(UnixMillis))
 }
 
-fn votes(reader: &mut Reader<'_>) -> Result<Vec<ExpiryVote>, Malformed> {
+fn read_expiry_votes(reader: &mut Reader<'_>) -> Result<Vec<ExpiryVote>, Malformed> {
     reader.list(VOTES_MAX, |reader| {
         Ok(ExpiryVote { member: NodeId(reader.u64()?), incarnation: reader.u64()? })
     })

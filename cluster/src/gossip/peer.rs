@@ -50,7 +50,7 @@ impl Peer {
             id,
             heartbeat: Heartbeat::default(),
             entries: GossipEntries::default(),
-            arrivals: ArrivalWindow::first(MonoMicros(0), 0),
+            arrivals: ArrivalWindow::new(MonoMicros(0), 0),
             liveness: Liveness::Unknown,
             is_full: false,
             hint_targets: HintTargetSet::default(),
@@ -85,7 +85,7 @@ impl Peer {
         }
         if heartbeat.incarnation > self.heartbeat.incarnation {
             self.entries = GossipEntries::default();
-            self.arrivals = ArrivalWindow::first(time.now, settings.interval_ms);
+            self.arrivals = ArrivalWindow::new(time.now, settings.interval_ms);
         } else if heartbeat > self.heartbeat {
             // An interval that overlaps a local pause or the member's downtime is not a valid sample.
             let is_sample = self.liveness == Liveness::Up && self.arrivals.arrived_at() >= time.resumed_at;
@@ -97,7 +97,7 @@ impl Peer {
             }
         }
         self.heartbeat = heartbeat;
-        if self.liveness == Liveness::Up || self.out_of_service().is_some() {
+        if self.liveness == Liveness::Up || self.out_of_service_cause().is_some() {
             return false;
         }
         let is_up = is_direct || self.has_relayed_heartbeat;
@@ -112,8 +112,9 @@ impl Peer {
     pub(super) fn apply_delta(&mut self, delta: &Delta) -> bool {
         // Ignore a delta that would leave a gap, because the missing versions would then count as known. The
         // next exchange transfers them all.
-        let fits = delta.incarnation == self.heartbeat.incarnation && delta.after <= self.entries.version();
-        fits && self.entries.merge(&delta.entries)
+        let is_contiguous =
+            delta.incarnation == self.heartbeat.incarnation && delta.after_version <= self.entries.version();
+        is_contiguous && self.entries.merge(&delta.entries)
     }
 
     /// Records direct evidence that the member is alive.
@@ -122,11 +123,11 @@ impl Peer {
     }
 
     /// The reason that the member has announced for being out of service, if any.
-    fn out_of_service(&self) -> Option<DownCause> {
+    fn out_of_service_cause(&self) -> Option<DownCause> {
         if node_state::is_stopping(&self.entries) {
             return Some(DownCause::Stopping);
         }
-        (node_state::store_health(&self.entries) == StoreHealth::Failed).then_some(DownCause::Failed)
+        (node_state::store_health(&self.entries) == StoreHealth::Failed).then_some(DownCause::StoreFailed)
     }
 
     /// If the member's disk-full state has changed, returns whether it now has free space.
@@ -145,7 +146,7 @@ impl Peer {
 
     /// Marks the member down if it is up and has announced that it is out of service.
     pub(super) fn poll_out_of_service(&mut self) -> Option<DownCause> {
-        let cause = self.out_of_service().filter(|_| self.liveness == Liveness::Up)?;
+        let cause = self.out_of_service_cause().filter(|_| self.liveness == Liveness::Up)?;
         self.liveness = Liveness::Down;
         Some(cause)
     }

@@ -30,7 +30,7 @@ use std::f64::consts::LOG10_E;
 use crate::time::MonoMicros;
 
 /// Number of gaps in each half of the window.
-pub const HALF_WINDOW: u16 = 50;
+pub const HALF_WINDOW_GAPS: u16 = 50;
 /// The synthetic first gap, in gossip intervals.
 pub const FIRST_GAP_INTERVALS: u64 = 2;
 /// The cap on a recorded gap, in gossip intervals.
@@ -59,7 +59,7 @@ struct HalfWindow {
 
 impl ArrivalWindow {
     /// Creates the window for a first heartbeat at `now`. `interval_ms` is the gossip interval.
-    pub fn first(now: MonoMicros, interval_ms: u64) -> ArrivalWindow {
+    pub fn new(now: MonoMicros, interval_ms: u64) -> ArrivalWindow {
         let mut newer = HalfWindow::default();
         newer.add(FIRST_GAP_INTERVALS * interval_ms);
         ArrivalWindow { arrived_at: now, last_contact_at: now, older: HalfWindow::default(), newer }
@@ -70,7 +70,7 @@ impl ArrivalWindow {
     pub fn record_heartbeat(&mut self, now: MonoMicros, interval_ms: u64, is_sample: bool) {
         if is_sample {
             let gap_ms = now.micros_since(self.arrived_at) / 1_000;
-            if self.newer.gaps >= HALF_WINDOW {
+            if self.newer.gaps >= HALF_WINDOW_GAPS {
                 self.older = std::mem::take(&mut self.newer);
             }
             self.newer.add(gap_ms.min(GAP_INTERVALS_MAX * interval_ms));
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     const START: MonoMicros = MonoMicros(1_000_000);
-    const NEVER: MonoMicros = MonoMicros(0);
+    const NEVER_PAUSED: MonoMicros = MonoMicros(0);
 
     fn is_close(a: f64, b: f64) -> bool {
         (a - b).abs() < 1e-3
@@ -129,7 +129,7 @@ mod tests {
     /// A window with the gaps `gaps_ms`, and the time of the last heartbeat.
     fn with_gaps(gaps_ms: impl IntoIterator<Item = u64>) -> (ArrivalWindow, MonoMicros) {
         let mut now = START;
-        let mut arrivals = ArrivalWindow::first(now, 1_000);
+        let mut arrivals = ArrivalWindow::new(now, 1_000);
         for gap_ms in gaps_ms {
             now = now.plus_millis(gap_ms);
             arrivals.record_heartbeat(now, 1_000, true);
@@ -151,19 +151,19 @@ mod tests {
         ];
         for (gap_ms, silence_ms, phi) in table {
             let (arrivals, last) = with_gaps([gap_ms; 100]);
-            let found = arrivals.phi(last.plus_millis(silence_ms), NEVER, 1_000);
+            let actual = arrivals.phi(last.plus_millis(silence_ms), NEVER_PAUSED, 1_000);
             assert!(
-                is_close(found, phi),
-                "gaps of {gap_ms} ms, {silence_ms} ms of silence: {found}, not {phi}"
+                is_close(actual, phi),
+                "gaps of {gap_ms} ms, {silence_ms} ms of silence: {actual}, not {phi}"
             );
         }
     }
 
     #[test]
     fn the_initial_mean_gap_is_two_intervals() {
-        let arrivals = ArrivalWindow::first(START, 1_000);
-        assert!(is_close(arrivals.phi(START.plus_millis(18_420), NEVER, 1_000), 4.0));
-        assert!(is_close(arrivals.phi(START.plus_millis(36_841), NEVER, 1_000), 8.0));
+        let arrivals = ArrivalWindow::new(START, 1_000);
+        assert!(is_close(arrivals.phi(START.plus_millis(18_420), NEVER_PAUSED, 1_000), 4.0));
+        assert!(is_close(arrivals.phi(START.plus_millis(36_841), NEVER_PAUSED, 1_000), 8.0));
     }
 
     #[test]
@@ -194,19 +194,19 @@ mod tests {
         let returned_at = last.plus_millis(300_000);
         arrivals.record_heartbeat(returned_at, 1_000, false);
         assert!(is_close(arrivals.mean_ms(1_000), 1_000.0));
-        assert!(is_close(arrivals.phi(returned_at, NEVER, 1_000), 0.0));
+        assert!(is_close(arrivals.phi(returned_at, NEVER_PAUSED, 1_000), 0.0));
     }
 
     #[test]
     fn direct_contact_resets_phi_without_adding_a_gap() {
         let (mut arrivals, last) = with_gaps([2_000; 100]);
         arrivals.record_contact(last.plus_millis(1_500));
-        assert!(is_close(arrivals.phi(last.plus_millis(1_500), NEVER, 1_000), 0.0));
+        assert!(is_close(arrivals.phi(last.plus_millis(1_500), NEVER_PAUSED, 1_000), 0.0));
         arrivals.record_heartbeat(last.plus_millis(2_000), 1_000, true);
         assert!(is_close(arrivals.mean_ms(1_000), 2_000.0));
         arrivals.record_contact(last);
         assert!(
-            is_close(arrivals.phi(last.plus_millis(2_000), NEVER, 1_000), 0.0),
+            is_close(arrivals.phi(last.plus_millis(2_000), NEVER_PAUSED, 1_000), 0.0),
             "old evidence changes nothing"
         );
     }

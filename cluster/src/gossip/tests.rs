@@ -11,13 +11,13 @@ use gyre_storage::UnixMillis;
 
 const START: MonoMicros = MonoMicros(1_000_000_000);
 
-fn id(raw: u64) -> NodeId {
-    NodeId(raw)
+fn id(raw_id: u64) -> NodeId {
+    NodeId(raw_id)
 }
 
 fn topology(ids: impl IntoIterator<Item = u64>) -> Topology {
-    let members = ids.into_iter().map(|raw| Member {
-        id: id(raw),
+    let members = ids.into_iter().map(|raw_id| Member {
+        id: id(raw_id),
         incarnation: 1,
         revision: 0,
         disk_id: 1,
@@ -31,12 +31,12 @@ fn topology(ids: impl IntoIterator<Item = u64>) -> Topology {
     Topology::bootstrap(7, "test", 3, members)
 }
 
-fn node_state(raw: u64) -> NodeState {
+fn node_state(raw_id: u64) -> NodeState {
     NodeState {
         is_stopping: false,
-        client_addr: Endpoint::new(format!("node-{raw}"), 6379),
-        peer_addr: Endpoint::new(format!("node-{raw}"), 16379),
-        rack: raw.is_multiple_of(2).then(|| "r1".to_owned()),
+        client_addr: Endpoint::new(format!("node-{raw_id}"), 6379),
+        peer_addr: Endpoint::new(format!("node-{raw_id}"), 16379),
+        rack: raw_id.is_multiple_of(2).then(|| "r1".to_owned()),
         weight: 150,
         topology: TopologyFingerprint::default(),
         build: "0.1.0".into(),
@@ -51,20 +51,25 @@ fn node_state(raw: u64) -> NodeState {
     }
 }
 
-fn node(raw: u64, incarnation: u64, topology: &Topology, now: MonoMicros) -> Gossip {
+fn node(raw_id: u64, incarnation: u64, topology: &Topology, now: MonoMicros) -> Gossip {
     let settings = GossipSettings::default();
-    let options =
-        GossipOptions { id: id(raw), incarnation, node_state: node_state(raw), settings, random_seed: raw };
+    let options = GossipOptions {
+        id: id(raw_id),
+        incarnation,
+        node_state: node_state(raw_id),
+        settings,
+        random_seed: raw_id,
+    };
     Gossip::new(options, topology, now)
 }
 
 /// Nodes 1 to `count` of one cluster.
 fn nodes(count: u64) -> Vec<Gossip> {
     let topology = topology(1..=count);
-    (1..=count).map(|raw| node(raw, 1, &topology, START)).collect()
+    (1..=count).map(|raw_id| node(raw_id, 1, &topology, START)).collect()
 }
 
-fn own(gossip: &Gossip) -> NodeId {
+fn id_of(gossip: &Gossip) -> NodeId {
     gossip.members.own().id
 }
 
@@ -80,10 +85,10 @@ fn tick(
 ) -> (Vec<(NodeId, GossipMessage)>, Vec<GossipEffect>) {
     let mut effects = Vec::new();
     nodes[from].tick(now, &mut effects);
-    split(effects)
+    split_effects(effects)
 }
 
-fn split(effects: Vec<GossipEffect>) -> (Vec<(NodeId, GossipMessage)>, Vec<GossipEffect>) {
+fn split_effects(effects: Vec<GossipEffect>) -> (Vec<(NodeId, GossipMessage)>, Vec<GossipEffect>) {
     let (mut messages, mut others) = (Vec::new(), Vec::new());
     for effect in effects {
         match effect {
@@ -107,7 +112,7 @@ fn deliver(
     let message = GossipMessage::decode(&bytes).expect("an encoded message decodes");
     let mut effects = Vec::new();
     to.receive(now, from, &message, &mut effects);
-    let (mut messages, others) = split(effects);
+    let (mut messages, others) = split_effects(effects);
     assert!(messages.len() <= 1);
     (messages.pop().map(|(_, message)| message), others)
 }
@@ -119,16 +124,16 @@ fn exchange(
     to: usize,
     now: MonoMicros,
 ) -> (Vec<GossipEffect>, Vec<GossipEffect>) {
-    let (a, b) = (own(&nodes[from]), own(&nodes[to]));
-    let syn = nodes[from].syn();
-    let (ack, mut at_b) = deliver(&mut nodes[to], a, &syn, now);
-    let (ack2, at_a) = deliver(&mut nodes[from], b, &ack.expect("a SYN gets an ACK"), now);
+    let (a, b) = (id_of(&nodes[from]), id_of(&nodes[to]));
+    let syn = nodes[from].build_syn();
+    let (ack, mut effects_b) = deliver(&mut nodes[to], a, &syn, now);
+    let (ack2, effects_a) = deliver(&mut nodes[from], b, &ack.expect("a SYN gets an ACK"), now);
     if let Some(ack2) = ack2 {
         let (response, more) = deliver(&mut nodes[to], a, &ack2, now);
         assert_eq!(response, None);
-        at_b.extend(more);
+        effects_b.extend(more);
     }
-    (at_a, at_b)
+    (effects_a, effects_b)
 }
 
 /// Sends one heartbeat per second from `nodes[from]` to `nodes[to]` only, until `until_ms`.
@@ -150,13 +155,13 @@ fn send_heartbeats(
 
 /// Ticks `gossip` in isolation until `until_ms`. Returns the effects other than messages, with their times.
 fn tick_in_isolation(gossip: &mut Gossip, from_ms: u64, until_ms: u64) -> Vec<(u64, GossipEffect)> {
-    let mut found = Vec::new();
+    let mut timed_effects = Vec::new();
     for ms in (from_ms..=until_ms).step_by(1_000) {
         let mut effects = Vec::new();
         gossip.tick(at(ms), &mut effects);
-        found.extend(split(effects).1.into_iter().map(|effect| (ms, effect)));
+        timed_effects.extend(split_effects(effects).1.into_iter().map(|effect| (ms, effect)));
     }
-    found
+    timed_effects
 }
 
 #[test]
@@ -164,26 +169,26 @@ fn one_exchange_makes_two_nodes_mark_each_other_up() {
     let mut nodes = nodes(2);
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Unknown);
     assert_eq!(nodes[0].phi(id(2), START), None);
-    let (at_a, at_b) = exchange(&mut nodes, 0, 1, START);
+    let (effects_a, effects_b) = exchange(&mut nodes, 0, 1, START);
     assert_eq!(
-        (at_a, at_b),
+        (effects_a, effects_b),
         (vec![GossipEffect::Up { peer: id(2) }], vec![GossipEffect::Up { peer: id(1) }])
     );
-    for (this, that) in [(0, 1), (1, 0)] {
-        let peer = own(&nodes[that]);
-        let view = nodes[this].peer(peer, START).unwrap();
-        assert_eq!(view.node_state, nodes[that].peer(peer, START).unwrap().node_state);
+    for (observer, observed) in [(0, 1), (1, 0)] {
+        let peer = id_of(&nodes[observed]);
+        let view = nodes[observer].peer(peer, START).unwrap();
+        assert_eq!(view.node_state, nodes[observed].peer(peer, START).unwrap().node_state);
         assert!(view.node_state.is_some());
         assert_eq!(view.liveness, Liveness::Up);
-        assert_eq!(nodes[this].phi(peer, START), Some(0.0));
+        assert_eq!(nodes[observer].phi(peer, START), Some(0.0));
     }
 }
 
 #[test]
-fn a_quiet_exchange_has_no_third_step_and_no_entries() {
+fn an_exchange_without_changes_has_no_third_step_and_no_entries() {
     let mut nodes = nodes(3);
     exchange(&mut nodes, 0, 1, START);
-    let syn = nodes[0].syn();
+    let syn = nodes[0].build_syn();
     let (ack, _) = deliver(&mut nodes[1], id(1), &syn, at(10));
     let ack = ack.unwrap();
     assert!(ack.deltas.is_empty());
@@ -196,7 +201,7 @@ fn only_the_changed_entry_is_sent() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 0, 1, START);
     nodes[0].set_node_state(START, NodeState { build: "0.2.0".into(), ..node_state(1) });
-    let syn = nodes[1].syn();
+    let syn = nodes[1].build_syn();
     let (ack, _) = deliver(&mut nodes[0], id(2), &syn, START);
     let ack = ack.unwrap();
     assert_eq!(ack.deltas.len(), 1);
@@ -226,23 +231,23 @@ fn load_is_published_lazily_and_a_first_hint_immediately() {
 }
 
 #[test]
-fn a_silent_peer_goes_down_and_is_up_at_its_first_heartbeat() {
+fn a_silent_peer_is_marked_down_and_its_next_heartbeat_marks_it_up() {
     let mut nodes = nodes(2);
     send_heartbeats(&mut nodes, 1, 0, 0, 120_000);
-    let downs = tick_in_isolation(&mut nodes[0], 121_000, 160_000);
-    let [(ms, GossipEffect::Down { peer, cause: DownCause::Silence { phi } })] = downs[..] else {
-        panic!("{downs:?}")
+    let down_effects = tick_in_isolation(&mut nodes[0], 121_000, 160_000);
+    let [(ms, GossipEffect::Down { peer, cause: DownCause::Silence { phi } })] = down_effects[..] else {
+        panic!("{down_effects:?}")
     };
     // The mean gap is one second, and phi reaches 8 after 18.4 of them.
     assert_eq!((peer, ms), (id(2), 139_000));
     assert!(phi > 8.0 && phi < 8.6, "{phi}");
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Down);
     nodes[1].tick(at(160_000), &mut Vec::new());
-    let (_, at_a) = exchange(&mut nodes, 1, 0, at(160_000));
-    assert_eq!(at_a, [GossipEffect::Up { peer: id(2) }]);
+    let (_, effects_a) = exchange(&mut nodes, 1, 0, at(160_000));
+    assert_eq!(effects_a, [GossipEffect::Up { peer: id(2) }]);
     // The outage is not sampled, so the next silence is detected just as quickly.
-    let downs = tick_in_isolation(&mut nodes[0], 161_000, 200_000);
-    assert!(matches!(downs[..], [(179_000, GossipEffect::Down { .. })]), "{downs:?}");
+    let down_effects = tick_in_isolation(&mut nodes[0], 161_000, 200_000);
+    assert!(matches!(down_effects[..], [(179_000, GossipEffect::Down { .. })]), "{down_effects:?}");
 }
 
 #[test]
@@ -251,8 +256,8 @@ fn a_relayed_heartbeat_of_a_dead_node_does_not_mark_it_up() {
     send_heartbeats(&mut nodes, 2, 1, 0, 20_000);
     // Node 3 is now dead. Node 2 keeps relaying its last heartbeat to node 1.
     for ms in (21_000..60_000).step_by(1_000) {
-        let (_, at_a) = exchange(&mut nodes, 1, 0, at(ms));
-        assert!(!at_a.contains(&GossipEffect::Up { peer: id(3) }));
+        let (_, effects_a) = exchange(&mut nodes, 1, 0, at(ms));
+        assert!(!effects_a.contains(&GossipEffect::Up { peer: id(3) }));
         tick_in_isolation(&mut nodes[0], ms, ms);
         tick_in_isolation(&mut nodes[1], ms, ms);
     }
@@ -266,8 +271,8 @@ fn a_second_relayed_heartbeat_marks_a_node_up() {
     exchange(&mut nodes, 1, 0, at(5_000));
     assert_eq!(nodes[0].liveness(id(3)), Liveness::Unknown);
     send_heartbeats(&mut nodes, 2, 1, 6_000, 6_000);
-    let (_, at_a) = exchange(&mut nodes, 1, 0, at(6_000));
-    assert_eq!(at_a, [GossipEffect::Up { peer: id(3) }]);
+    let (_, effects_a) = exchange(&mut nodes, 1, 0, at(6_000));
+    assert_eq!(effects_a, [GossipEffect::Up { peer: id(3) }]);
 }
 
 #[test]
@@ -288,8 +293,8 @@ fn direct_contact_resets_phi_but_does_not_mark_a_peer_up() {
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Unknown);
     send_heartbeats(&mut nodes, 1, 0, 0, 120_000);
     nodes[0].record_contact(id(2), at(130_000));
-    let downs = tick_in_isolation(&mut nodes[0], 121_000, 160_000);
-    assert!(matches!(downs[..], [(149_000, GossipEffect::Down { .. })]), "{downs:?}");
+    let down_effects = tick_in_isolation(&mut nodes[0], 121_000, 160_000);
+    assert!(matches!(down_effects[..], [(149_000, GossipEffect::Down { .. })]), "{down_effects:?}");
     nodes[0].record_contact(id(2), at(161_000));
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Down);
 }
@@ -299,10 +304,10 @@ fn after_a_local_pause_no_peer_is_marked_down_early() {
     let mut nodes = nodes(2);
     send_heartbeats(&mut nodes, 1, 0, 0, 120_000);
     assert_eq!(tick_in_isolation(&mut nodes[0], 180_000, 198_000), []);
-    let downs = tick_in_isolation(&mut nodes[0], 199_000, 220_000);
+    let down_effects = tick_in_isolation(&mut nodes[0], 199_000, 220_000);
     assert!(
-        matches!(downs[..], [(199_000, GossipEffect::Down { .. })]),
-        "measured from the end of the pause: {downs:?}"
+        matches!(down_effects[..], [(199_000, GossipEffect::Down { .. })]),
+        "measured from the end of the pause: {down_effects:?}"
     );
 }
 
@@ -311,8 +316,8 @@ fn a_local_pause_suspends_detection_even_at_a_low_threshold() {
     let mut nodes = nodes(2);
     nodes[0].set_settings(GossipSettings { phi_threshold: 0.5, ..GossipSettings::default() });
     send_heartbeats(&mut nodes, 1, 0, 0, 20_000);
-    let downs = tick_in_isolation(&mut nodes[0], 80_000, 90_000);
-    assert!(matches!(downs[..], [(85_000, GossipEffect::Down { .. })]), "{downs:?}");
+    let down_effects = tick_in_isolation(&mut nodes[0], 80_000, 90_000);
+    assert!(matches!(down_effects[..], [(85_000, GossipEffect::Down { .. })]), "{down_effects:?}");
 }
 
 #[test]
@@ -322,8 +327,8 @@ fn a_pause_is_detected_when_a_message_arrives_before_the_tick() {
     nodes[1].tick(at(180_000), &mut Vec::new());
     exchange(&mut nodes, 1, 0, at(180_000));
     // The one-minute pause is not sampled as a gap between node 2's heartbeats.
-    let downs = tick_in_isolation(&mut nodes[0], 180_000, 220_000);
-    assert!(matches!(downs[..], [(199_000, GossipEffect::Down { .. })]), "{downs:?}");
+    let down_effects = tick_in_isolation(&mut nodes[0], 180_000, 220_000);
+    assert!(matches!(down_effects[..], [(199_000, GossipEffect::Down { .. })]), "{down_effects:?}");
 }
 
 #[test]
@@ -339,7 +344,7 @@ fn a_higher_incarnation_replaces_all_earlier_state() {
     assert_eq!(view.version, nodes[1].members.own().entries.version());
     assert!(view.node_state.is_some());
     // Relayed state of the old incarnation is ignored.
-    let delta = Delta { id: id(2), incarnation: 1, after: 0, entries: [].into() };
+    let delta = Delta { id: id(2), incarnation: 1, after_version: 0, entries: [].into() };
     let message = GossipMessage {
         step: GossipStep::Syn,
         topology: nodes[0].topology,
@@ -360,12 +365,17 @@ fn a_delta_that_would_leave_a_version_gap_is_ignored() {
         step: GossipStep::Ack2,
         topology: nodes[0].topology,
         digests: Vec::new(),
-        deltas: vec![Delta { id: id(2), incarnation: 1, after, entries: [entry(known + 9)].into() }],
+        deltas: vec![Delta {
+            id: id(2),
+            incarnation: 1,
+            after_version: after,
+            entries: [entry(known + 9)].into(),
+        }],
     };
-    let (with_gap, without) = (message(known + 1), message(known));
+    let (with_gap, without_gap) = (message(known + 1), message(known));
     deliver(&mut nodes[0], id(2), &with_gap, START);
     assert_eq!(nodes[0].peer(id(2), START).unwrap().version, known);
-    deliver(&mut nodes[0], id(2), &without, START);
+    deliver(&mut nodes[0], id(2), &without_gap, START);
     assert_eq!(nodes[0].peer(id(2), START).unwrap().node_state.unwrap().weight, 1);
 }
 
@@ -374,19 +384,19 @@ fn a_node_that_announces_shutdown_is_down_until_it_restarts() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 1, 0, START);
     nodes[1].set_node_state(START, NodeState { is_stopping: true, ..node_state(2) });
-    let (_, at_a) = exchange(&mut nodes, 1, 0, START);
-    assert_eq!(at_a, [GossipEffect::Down { peer: id(2), cause: DownCause::Stopping }]);
+    let (_, effects_a) = exchange(&mut nodes, 1, 0, START);
+    assert_eq!(effects_a, [GossipEffect::Down { peer: id(2), cause: DownCause::Stopping }]);
     assert_eq!(send_heartbeats(&mut nodes, 1, 0, 1_000, 10_000), [], "its last heartbeats do not mark it up");
     nodes[1] = node(2, 2, &topology(1..=2), at(11_000));
-    let (_, at_a) = exchange(&mut nodes, 1, 0, at(11_000));
-    assert_eq!(at_a, [GossipEffect::Up { peer: id(2) }]);
+    let (_, effects_a) = exchange(&mut nodes, 1, 0, at(11_000));
+    assert_eq!(effects_a, [GossipEffect::Up { peer: id(2) }]);
 }
 
 #[test]
 fn an_announcement_does_not_wait_for_a_round() {
     for (node_state, cause) in [
         (NodeState { is_stopping: true, ..node_state(2) }, DownCause::Stopping),
-        (NodeState { store: StoreHealth::Failed, ..node_state(2) }, DownCause::Failed),
+        (NodeState { store: StoreHealth::Failed, ..node_state(2) }, DownCause::StoreFailed),
     ] {
         let mut nodes = nodes(3);
         for from in 0..3 {
@@ -399,8 +409,8 @@ fn an_announcement_does_not_wait_for_a_round() {
         assert_eq!(announcements.len(), 2);
         for effect in announcements {
             let GossipEffect::Send { to, message } = effect else { panic!("{effect:?}") };
-            let at = usize::try_from(to.0).unwrap() - 1;
-            let (response, effects) = deliver(&mut nodes[at], id(2), &message, START);
+            let index = usize::try_from(to.0).unwrap() - 1;
+            let (response, effects) = deliver(&mut nodes[index], id(2), &message, START);
             assert_eq!(response, None);
             assert_eq!(effects, [GossipEffect::Down { peer: id(2), cause }]);
         }
@@ -413,37 +423,37 @@ fn a_node_with_a_full_disk_stays_up_and_is_reported_as_full() {
     exchange(&mut nodes, 1, 0, START);
     for (store, has_free_space) in [(StoreHealth::Full, false), (StoreHealth::Healthy, true)] {
         nodes[1].set_node_state(START, NodeState { store, ..node_state(2) });
-        let (_, at_a) = exchange(&mut nodes, 1, 0, START);
-        assert_eq!(at_a, [GossipEffect::DiskSpace { peer: id(2), has_free_space }]);
+        let (_, effects_a) = exchange(&mut nodes, 1, 0, START);
+        assert_eq!(effects_a, [GossipEffect::DiskSpace { peer: id(2), has_free_space }]);
         assert_eq!(nodes[0].liveness(id(2)), Liveness::Up);
         assert_eq!(exchange(&mut nodes, 1, 0, START).1, [], "the change is reported only once");
     }
 }
 
 #[test]
-fn the_topology_is_sent_to_peers_that_differ_and_are_not_ahead() {
+fn the_topology_is_sent_to_peers_whose_topology_differs_and_is_not_newer() {
     let ids = 1..=6u64;
     let mut nodes = nodes(6);
     let mut newer = topology(ids);
     newer.plan.epoch += 1;
     nodes[0].set_topology(START, &newer);
     // Node 1 sends its topology to peers that are behind, whichever side starts the exchange.
-    let (at_a, at_b) = exchange(&mut nodes, 0, 1, START);
-    assert!(at_a.contains(&GossipEffect::SendTopology { to: id(2) }));
-    assert!(!at_b.iter().any(|effect| matches!(effect, GossipEffect::SendTopology { .. })));
+    let (effects_a, effects_b) = exchange(&mut nodes, 0, 1, START);
+    assert!(effects_a.contains(&GossipEffect::SendTopology { to: id(2) }));
+    assert!(!effects_b.iter().any(|effect| matches!(effect, GossipEffect::SendTopology { .. })));
     // It is sent at most once per peer per round, and to at most three peers.
     for peer in 1..6 {
         exchange(&mut nodes, peer, 0, START);
         exchange(&mut nodes, peer, 0, START);
     }
-    assert_eq!(nodes[0].sent_topology, [id(2), id(3), id(4)]);
+    assert_eq!(nodes[0].topology_recipients, [id(2), id(3), id(4)]);
     tick(&mut nodes, 0, START);
-    let (_, at_a) = exchange(&mut nodes, 5, 0, START);
-    assert_eq!(at_a, [GossipEffect::SendTopology { to: id(6) }]);
+    let (_, effects_a) = exchange(&mut nodes, 5, 0, START);
+    assert_eq!(effects_a, [GossipEffect::SendTopology { to: id(6) }]);
     nodes[5].set_topology(START, &newer);
     tick(&mut nodes, 0, at(1_000));
-    let (at_b, at_a) = exchange(&mut nodes, 5, 0, at(1_000));
-    assert_eq!((at_a, at_b), (vec![], vec![]));
+    let (effects_b, effects_a) = exchange(&mut nodes, 5, 0, at(1_000));
+    assert_eq!((effects_a, effects_b), (vec![], vec![]));
     assert_eq!(
         nodes[0].peer(id(6), START).unwrap().node_state.unwrap().topology,
         TopologyFingerprint { epoch: 2, digest: newer.digest() }
@@ -456,9 +466,9 @@ fn different_topologies_of_one_epoch_are_sent_both_ways() {
     let mut other = topology(1..=2);
     other.raise_flush_version(0, gyre_storage::Version { hlc: gyre_storage::Hlc(1), node: 1 });
     nodes[1].set_topology(START, &other);
-    let (at_a, at_b) = exchange(&mut nodes, 0, 1, START);
-    assert!(at_a.contains(&GossipEffect::SendTopology { to: id(2) }));
-    assert!(at_b.contains(&GossipEffect::SendTopology { to: id(1) }));
+    let (effects_a, effects_b) = exchange(&mut nodes, 0, 1, START);
+    assert!(effects_a.contains(&GossipEffect::SendTopology { to: id(2) }));
+    assert!(effects_b.contains(&GossipEffect::SendTopology { to: id(1) }));
 }
 
 #[test]
@@ -487,11 +497,15 @@ fn non_members_are_ignored_and_departed_members_are_dropped() {
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Unknown);
     assert_eq!(nodes[0].peer(id(2), START), None);
     assert_eq!(nodes[0].peers(START).map(|view| view.id).collect::<Vec<_>>(), [id(3)]);
-    let mut left = topology(1..=3);
-    left.plan.layout.owners.remove(&id(1));
-    assert!(left.set_directive(id(1), gyre_storage::Version::ZERO, Directive::Leave { is_dead: false }));
+    let mut after_departure = topology(1..=3);
+    after_departure.plan.layout.owners.remove(&id(1));
+    assert!(after_departure.set_directive(
+        id(1),
+        gyre_storage::Version::ZERO,
+        Directive::Leave { is_dead: false }
+    ));
     assert_eq!(nodes[1].liveness(id(1)), Liveness::Up);
-    nodes[1].set_topology(START, &left);
+    nodes[1].set_topology(START, &after_departure);
     assert_eq!(nodes[1].peer(id(1), START), None);
     nodes[0].set_topology(START, &topology([3]));
     assert_eq!(nodes[0].liveness(id(1)), Liveness::Up, "a node never leaves its own list");
@@ -550,6 +564,6 @@ fn early_ticks_do_not_start_extra_rounds() {
 #[test]
 fn a_message_from_the_node_itself_is_ignored() {
     let mut nodes = nodes(2);
-    let syn = nodes[0].syn();
+    let syn = nodes[0].build_syn();
     assert_eq!(deliver(&mut nodes[0], id(1), &syn, START), (None, vec![]));
 }

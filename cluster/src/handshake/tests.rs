@@ -46,10 +46,10 @@ fn run_with(
 ) -> (Outcome, Outcome) {
     let mut to_acceptor = Vec::new();
     let mut to_dialer = Vec::new();
-    let mut d = Handshake::dial(dialer.0, 4, dialer.1, [1; 32], &mut to_acceptor);
-    let mut a = Handshake::accept(acceptor.0, 3, acceptor.1, [2; 32]);
-    let (mut d_end, mut a_end) = (None, None);
-    let (mut d_inbox, mut a_inbox) = (Vec::new(), Vec::new());
+    let mut dialer_side = Handshake::dial(dialer.0, 4, dialer.1, [1; 32], &mut to_acceptor);
+    let mut acceptor_side = Handshake::accept(acceptor.0, 3, acceptor.1, [2; 32]);
+    let (mut dialer_outcome, mut acceptor_outcome) = (None, None);
+    let (mut dialer_inbox, mut acceptor_inbox) = (Vec::new(), Vec::new());
     for _ in 0..10_000 {
         let step = |side: &mut Handshake, wire: &mut Vec<u8>, inbox: &mut Vec<u8>, out: &mut Vec<u8>| {
             inbox.extend(wire.drain(..read_size.min(wire.len())));
@@ -61,39 +61,44 @@ fn run_with(
                 Err(error) => Some(Err(error)),
             }
         };
-        if a_end.is_none() {
-            a_end = step(&mut a, &mut to_acceptor, &mut a_inbox, &mut to_dialer);
-            if let Some(Ok(_)) = a_end {
-                finish(&a, &mut to_dialer);
+        if acceptor_outcome.is_none() {
+            acceptor_outcome =
+                step(&mut acceptor_side, &mut to_acceptor, &mut acceptor_inbox, &mut to_dialer);
+            if let Some(Ok(_)) = acceptor_outcome {
+                finish(&acceptor_side, &mut to_dialer);
             }
         }
-        if d_end.is_none() {
-            d_end = step(&mut d, &mut to_dialer, &mut d_inbox, &mut to_acceptor);
+        if dialer_outcome.is_none() {
+            dialer_outcome = step(&mut dialer_side, &mut to_dialer, &mut dialer_inbox, &mut to_acceptor);
         }
     }
     // A side that receives nothing more would see the connection close.
-    (d_end.unwrap_or(Err(HandshakeError::Malformed)), a_end.unwrap_or(Err(HandshakeError::Malformed)))
+    (
+        dialer_outcome.unwrap_or(Err(HandshakeError::Malformed)),
+        acceptor_outcome.unwrap_or(Err(HandshakeError::Malformed)),
+    )
 }
 
 #[test]
 fn peers_of_one_cluster_authenticate_and_exchange_identities() {
-    let (one, two) = (identity(1), NodeIdentity { versions: (2, 9), cluster_id: 4, ..identity(2) });
+    let (node_one, node_two) = (identity(1), NodeIdentity { versions: (2, 9), cluster_id: 4, ..identity(2) });
     for text in ["", "a secret"] {
         for read_size in [1, 7, 1_000] {
-            let (d, a) = run((&one, &secret(text)), (&two, &secret(text)), read_size);
+            let (dialer_side, acceptor_side) =
+                run((&node_one, &secret(text)), (&node_two, &secret(text)), read_size);
             assert_eq!(
-                d,
+                dialer_side,
                 Ok(AuthenticatedPeer {
-                    identity: two.clone(),
+                    identity: node_two.clone(),
                     worker: 1,
                     version: 3,
                     last_seen_incarnation: 7
                 })
             );
             assert_eq!(
-                a,
+                acceptor_side,
                 Ok(AuthenticatedPeer {
-                    identity: one.clone(),
+                    identity: node_one.clone(),
                     worker: 4,
                     version: 3,
                     last_seen_incarnation: 14
@@ -106,28 +111,37 @@ fn peers_of_one_cluster_authenticate_and_exchange_identities() {
 #[test]
 fn a_wrong_or_missing_secret_is_rejected_on_both_sides() {
     for (ours, theirs) in [("a", "b"), ("a", ""), ("", "b")] {
-        let (d, a) = run((&identity(1), &secret(ours)), (&identity(2), &secret(theirs)), 100);
-        assert_eq!((d, a), (Err(HandshakeError::WrongSecret), Err(HandshakeError::WrongSecret)));
+        let (dialer_side, acceptor_side) =
+            run((&identity(1), &secret(ours)), (&identity(2), &secret(theirs)), 100);
+        assert_eq!(
+            (dialer_side, acceptor_side),
+            (Err(HandshakeError::WrongSecret), Err(HandshakeError::WrongSecret))
+        );
     }
 }
 
 #[test]
 fn the_alternate_secret_is_accepted_unless_it_is_empty() {
-    let connect = |proven: &str, alternate: &str| -> Result<bool, HandshakeError> {
+    let connect = |dialer_secret: &str, alternate: &str| -> Result<bool, HandshakeError> {
         let [mut hello, mut challenge, mut proof, mut welcome] = [const { Vec::new() }; 4];
-        let mut d = Handshake::dial(&identity(1), 0, &secret(proven), [1; 32], &mut hello);
-        let mut a = Handshake::accept(&identity(2), 1, &secret("old"), [2; 32])
+        let mut dialer_side = Handshake::dial(&identity(1), 0, &secret(dialer_secret), [1; 32], &mut hello);
+        let mut acceptor_side = Handshake::accept(&identity(2), 1, &secret("old"), [2; 32])
             .with_alternate_secret(secret(alternate));
-        a.receive(&hello, &known_incarnation, &mut challenge)?;
-        d.receive(&challenge, &known_incarnation, &mut proof)?;
-        a.receive(&proof, &known_incarnation, &mut welcome)?;
-        a.welcome(&mut welcome);
-        Ok(d.receive(&welcome, &known_incarnation, &mut Vec::new())
+        acceptor_side.receive(&hello, &known_incarnation, &mut challenge)?;
+        dialer_side.receive(&challenge, &known_incarnation, &mut proof)?;
+        acceptor_side.receive(&proof, &known_incarnation, &mut welcome)?;
+        acceptor_side.welcome(&mut welcome);
+        Ok(dialer_side
+            .receive(&welcome, &known_incarnation, &mut Vec::new())
             .is_ok_and(|progress| progress.peer.is_some()))
     };
     assert_eq!((connect("old", "new"), connect("new", "new")), (Ok(true), Ok(true)));
-    for (proven, alternate) in [("other", "new"), ("", "new"), ("new", ""), ("", "")] {
-        assert_eq!(connect(proven, alternate), Err(HandshakeError::WrongSecret), "{proven:?} {alternate:?}");
+    for (dialer_secret, alternate) in [("other", "new"), ("", "new"), ("new", ""), ("", "")] {
+        assert_eq!(
+            connect(dialer_secret, alternate),
+            Err(HandshakeError::WrongSecret),
+            "{dialer_secret:?} {alternate:?}"
+        );
     }
 }
 
@@ -135,8 +149,8 @@ fn the_alternate_secret_is_accepted_unless_it_is_empty() {
 fn both_sides_learn_why_they_cannot_be_peers() {
     let assert_rejected =
         |other: NodeIdentity, ours: NodeIdentity, error: HandshakeError, mirrored: HandshakeError| {
-            let (d, a) = run((&ours, &secret("s")), (&other, &secret("s")), 100);
-            assert_eq!((d, a), (Err(error), Err(mirrored)));
+            let (dialer_side, acceptor_side) = run((&ours, &secret("s")), (&other, &secret("s")), 100);
+            assert_eq!((dialer_side, acceptor_side), (Err(error), Err(mirrored)));
         };
     let name = |ours: &str, theirs: &str| HandshakeError::OtherClusterName {
         ours: ours.into(),
@@ -166,23 +180,29 @@ fn both_sides_learn_why_they_cannot_be_peers() {
 
 #[test]
 fn the_newer_of_two_processes_with_one_id_exits_whichever_dials() {
-    let (old, young) = (identity(1), NodeIdentity { instance: 99, uptime_ms: 10, ..identity(1) });
+    let (older, newer) = (identity(1), NodeIdentity { instance: 99, uptime_ms: 10, ..identity(1) });
     let (in_use, duplicate) =
         (HandshakeError::IdInUse { id: NodeId(1) }, HandshakeError::DuplicateProcess { id: NodeId(1) });
-    let key = secret("s");
-    assert_eq!(run((&young, &key), (&old, &key), 100), (Err(in_use.clone()), Err(duplicate)));
-    let (dialer, acceptor) = run((&old, &key), (&young, &key), 100);
+    let shared_secret = secret("s");
+    assert_eq!(
+        run((&newer, &shared_secret), (&older, &shared_secret), 100),
+        (Err(in_use.clone()), Err(duplicate))
+    );
+    let (dialer, acceptor) = run((&older, &shared_secret), (&newer, &shared_secret), 100);
     assert_eq!(acceptor, Err(in_use));
     assert_eq!(dialer, Err(HandshakeError::Malformed), "the older process gets no reply and keeps running");
 }
 
 #[test]
 fn a_rejected_dialer_learns_that_its_id_is_in_use() {
-    let (one, two, key) = (identity(1), identity(2), secret("s"));
-    let (dialer, _) = run_with((&one, &key), (&two, &key), 100, Handshake::reject);
+    let (node_one, node_two, shared_secret) = (identity(1), identity(2), secret("s"));
+    let (dialer, _) =
+        run_with((&node_one, &shared_secret), (&node_two, &shared_secret), 100, Handshake::reject);
     assert_eq!(dialer, Err(HandshakeError::IdInUse { id: NodeId(1) }));
     // TAKEN is valid only with a proof of the secret.
-    let (dialer, _) = run_with((&one, &key), (&two, &key), 100, |_, out| put_message(TAKEN, &[0; 32], out));
+    let (dialer, _) = run_with((&node_one, &shared_secret), (&node_two, &shared_secret), 100, |_, out| {
+        put_message(TAKEN, &[0; 32], out);
+    });
     assert_eq!(dialer, Err(HandshakeError::WrongSecret));
 }
 
@@ -199,9 +219,9 @@ fn a_client_port_is_recognized_by_its_error_reply() {
 #[test]
 fn a_proof_cannot_be_reflected() {
     // An attacker without the secret replies with the victim's own proof.
-    let (victim, key) = (identity(1), secret("s"));
+    let (victim, shared_secret) = (identity(1), secret("s"));
     let (mut hello, mut proof, mut out) = (Vec::new(), Vec::new(), Vec::new());
-    let mut dialer = Handshake::dial(&victim, 0, &key, [3; 32], &mut hello);
+    let mut dialer = Handshake::dial(&victim, 0, &shared_secret, [3; 32], &mut hello);
     let mut challenge = [&[1, 0][..], &[0; 8]].concat();
     Introduction { identity: NodeIdentity { versions: (1, 1), ..identity(2) }, worker: 0, nonce: [4; 32] }
         .encode(&mut challenge);
@@ -220,28 +240,31 @@ fn a_proof_cannot_be_reflected() {
 
 #[test]
 fn altering_any_byte_of_hello_invalidates_the_proof() {
-    let (one, two, key) = (identity(1), identity(2), secret("s"));
+    let (node_one, node_two, shared_secret) = (identity(1), identity(2), secret("s"));
     let mut hello = Vec::new();
-    let _ = Handshake::dial(&one, 1, &key, [1; 32], &mut hello);
-    for at in HEADER_BYTES..hello.len() {
-        let (mut first, mut challenge) = (Vec::new(), Vec::new());
-        let mut d = Handshake::dial(&one, 1, &key, [1; 32], &mut first);
-        let mut a = Handshake::accept(&two, 2, &key, [2; 32]);
-        first[at] ^= 1;
+    let _ = Handshake::dial(&node_one, 1, &shared_secret, [1; 32], &mut hello);
+    for index in HEADER_BYTES..hello.len() {
+        let (mut altered_hello, mut challenge) = (Vec::new(), Vec::new());
+        let mut dialer_side = Handshake::dial(&node_one, 1, &shared_secret, [1; 32], &mut altered_hello);
+        let mut acceptor_side = Handshake::accept(&node_two, 2, &shared_secret, [2; 32]);
+        altered_hello[index] ^= 1;
         let (mut proof, mut response) = (Vec::new(), Vec::new());
-        let result = a
-            .receive(&first, &known_incarnation, &mut challenge)
-            .and_then(|_| d.receive(&challenge, &known_incarnation, &mut proof))
-            .and_then(|_| a.receive(&proof, &known_incarnation, &mut response));
-        assert!(result.is_err(), "byte {at}");
+        let result = acceptor_side
+            .receive(&altered_hello, &known_incarnation, &mut challenge)
+            .and_then(|_| dialer_side.receive(&challenge, &known_incarnation, &mut proof))
+            .and_then(|_| acceptor_side.receive(&proof, &known_incarnation, &mut response));
+        assert!(result.is_err(), "byte {index}");
     }
 }
 
 #[test]
 fn other_protocols_are_rejected_at_the_first_mismatching_byte() {
     for bytes in [&b"*"[..], b"GET / HTTP/1.1", b"\x16\x03\x01", b"GYRE\n\x01\xff\xff", b"GYRE\n\x09\0\0"] {
-        let mut a = Handshake::accept(&identity(1), 0, &ClusterSecret::default(), [0; 32]);
-        assert_eq!(a.receive(bytes, &known_incarnation, &mut Vec::new()), Err(HandshakeError::Malformed));
+        let mut acceptor_side = Handshake::accept(&identity(1), 0, &ClusterSecret::default(), [0; 32]);
+        assert_eq!(
+            acceptor_side.receive(bytes, &known_incarnation, &mut Vec::new()),
+            Err(HandshakeError::Malformed)
+        );
     }
 }
 
@@ -260,9 +283,9 @@ fn debug_output_hides_the_secret() {
 
 proptest! {
     #[test]
-    fn random_input_never_authenticates(kind in 0u8..7, payload in vec(any::<u8>(), 0..300), dials: bool) {
+    fn random_input_never_authenticates(kind in 0u8..7, payload in vec(any::<u8>(), 0..300), is_dialer: bool) {
         let mut out = Vec::new();
-        let mut side = if dials {
+        let mut side = if is_dialer {
             Handshake::dial(&identity(1), 0, &secret("s"), [0; 32], &mut out)
         } else {
             Handshake::accept(&identity(1), 0, &secret("s"), [0; 32])

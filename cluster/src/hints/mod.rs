@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_storage::{ExpiryPass, Hint, HintStats, Hlc, Record, is_same_process};
+use gyre_storage::{Hint, HintExpiryPass, HintStats, Hlc, Record, is_same_process};
 
 use crate::actor::has_own_cell;
 use crate::node::NodeId;
@@ -53,17 +53,17 @@ const BURST_DIVISOR: u64 = 10;
 /// Hints examined per step of an expiry pass.
 const EXPIRY_STEP_HINTS: usize = 1_000;
 /// Default delay before rows held as a fallback are replayed: twice the default request timeout.
-pub const SETTLE_DEFAULT: Duration = Duration::from_secs(10);
+pub const SETTLE_DELAY_DEFAULT: Duration = Duration::from_secs(10);
 /// How often the hint sequence number is sampled during that delay.
 const SETTLE_SAMPLES: u32 = 8;
 /// Minimum pause between expiry passes.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(30);
 /// Step interval with and without hints to replay.
-const WAIT_BUSY: Duration = Duration::from_millis(20);
-const WAIT_IDLE: Duration = Duration::from_millis(500);
+const STEP_INTERVAL_BUSY: Duration = Duration::from_millis(20);
+const STEP_INTERVAL_IDLE: Duration = Duration::from_millis(500);
 /// The cost of one key in the token bucket. At a rate of one key per second, the bucket gains one unit per
 /// microsecond.
-const TOKEN: u64 = 1_000_000;
+const TOKENS_PER_KEY: u64 = 1_000_000;
 
 /// The settings of hinted handoff.
 #[derive(Clone, Copy, Debug)]
@@ -78,7 +78,7 @@ pub struct ReplayConfig {
     pub window: Duration,
     /// Delay before rows held as a fallback are replayed. Must cover the coordinator's timeout for an
     /// unresponsive replica, plus the transit time of the hint request.
-    pub settle: Duration,
+    pub settle_delay: Duration,
 }
 
 impl ReplayConfig {
@@ -86,7 +86,7 @@ impl ReplayConfig {
     #[must_use]
     pub fn new(node: NodeId, actor: u64) -> ReplayConfig {
         let (rate, window) = (REPLAY_RATE_DEFAULT, HINT_WINDOW_DEFAULT);
-        ReplayConfig { node, actor, rate, window, settle: SETTLE_DEFAULT }
+        ReplayConfig { node, actor, rate, window, settle_delay: SETTLE_DELAY_DEFAULT }
     }
 }
 
@@ -131,12 +131,12 @@ pub enum ReplayEffect {
     },
     /// Stop storing hints for a node that has been down for longer than the hint window
     /// ([`Store::close_hints`](gyre_storage::Store::close_hints)).
-    Close {
+    StopStoringHints {
         /// The node.
         target: NodeId,
     },
     /// Resume storing hints for a node.
-    Open {
+    ResumeStoringHints {
         /// The node.
         target: NodeId,
     },
@@ -145,7 +145,7 @@ pub enum ReplayEffect {
     /// [`HintedHandoff::on_expiry_step`].
     Expire {
         /// The position of the pass.
-        pass: ExpiryPass,
+        pass: HintExpiryPass,
         /// Hints older than this are deleted.
         before: Hlc,
         /// Maximum number of hints to examine.
@@ -178,7 +178,7 @@ pub struct HintTargetStatus {
 
 /// Replays the hints of one node. See the [module](self).
 #[derive(Debug)]
-pub struct Replay {
+pub struct HintedHandoff {
     config: ReplayConfig,
     ring: Arc<Ring>,
     targets: BTreeMap<NodeId, Target>,
@@ -187,7 +187,7 @@ pub struct Replay {
     /// Bucket level; one key costs [`TOKENS_PER_KEY`].
     tokens: u64,
     refilled_at: MonoMicros,
-    started: MonoMicros,
+    started_at: MonoMicros,
     /// Samples of the next hint sequence number, with their times, oldest first.
     sequence_samples: VecDeque<(MonoMicros, u64)>,
     /// Hints with lower sequence numbers have settled.
@@ -201,24 +201,24 @@ enum ExpiryState {
     /// No pass starts before this time.
     Idle(MonoMicros),
     /// The next step is due.
-    Due(ExpiryPass),
+    Due(HintExpiryPass),
     /// A step is running.
     Running,
 }
 
-impl Replay {
+impl HintedHandoff {
     /// Creates an empty state. Every node is considered down since `now`, until
     /// [`peer_up`](HintedHandoff::peer_up).
     #[must_use]
-    pub fn new(config: ReplayConfig, ring: Arc<Ring>, now: MonoMicros) -> Replay {
-        Replay {
+    pub fn new(config: ReplayConfig, ring: Arc<Ring>, now: MonoMicros) -> HintedHandoff {
+        HintedHandoff {
             config,
             ring,
             targets: BTreeMap::new(),
             last_served: NodeId(0),
             tokens: 0,
             refilled_at: now,
-            started: now,
+            started_at: now,
             sequence_samples: VecDeque::new(),
             settled_below: 0,
             expiry: ExpiryState::Idle(now),
@@ -239,20 +239,20 @@ impl Replay {
     /// Marks `peer` as up: connected, and not suspected by the failure detector. Idempotent.
     pub fn peer_up(&mut self, peer: NodeId) {
         if peer != self.config.node {
-            self.target(peer).set_up();
+            self.target(peer).mark_up();
         }
     }
 
     /// Marks `peer` as down. Idempotent.
     pub fn peer_down(&mut self, now: MonoMicros, peer: NodeId) {
         if peer != self.config.node {
-            self.target(peer).set_down(now);
+            self.target(peer).mark_down(now);
         }
     }
 
     fn target(&mut self, node: NodeId) -> &mut Target {
-        let started = self.started;
-        self.targets.entry(node).or_insert_with(|| Target::new(started))
+        let started_at = self.started_at;
+        self.targets.entry(node).or_insert_with(|| Target::new(started_at))
     }
 
     /// Advances replay as far as the rate limit and outstanding results allow. `stats` comes from
@@ -260,24 +260,27 @@ impl Replay {
     pub fn step(&mut self, now: Now, stats: &[HintStats], effects: &mut Vec<ReplayEffect>) {
         self.refill(now.mono);
         self.sample_sequence(now.mono, stats);
-        for stat in stats {
-            self.target(NodeId(stat.target));
+        for target_stats in stats {
+            self.target(NodeId(target_stats.target));
         }
         for (node, target) in &mut self.targets {
-            let keys = stats.iter().find(|stat| stat.target == node.0).map_or(0, |stat| stat.keys);
+            let keys = stats
+                .iter()
+                .find(|target_stats| target_stats.target == node.0)
+                .map_or(0, |target_stats| target_stats.keys);
             target.update_stats(now.mono, keys);
-            target.close_or_open(now.mono, self.config.window, *node, effects);
+            target.enforce_hint_window(now.mono, self.config.window, *node, effects);
         }
-        self.serve(now.mono, effects);
+        self.replay_round_robin(now.mono, effects);
         self.expire(now, stats, effects);
     }
 
     /// The maximum delay before the next [`step`](HintedHandoff::step). Stepping earlier is harmless.
     #[must_use]
-    pub fn wait(&self) -> Duration {
+    pub fn next_step_delay(&self) -> Duration {
         let is_busy =
             self.targets.values().any(Target::is_busy) || !matches!(self.expiry, ExpiryState::Idle(_));
-        if is_busy { WAIT_BUSY } else { WAIT_IDLE }
+        if is_busy { STEP_INTERVAL_BUSY } else { STEP_INTERVAL_IDLE }
     }
 
     /// Handles a page of hints; `None` if the read failed.
@@ -302,7 +305,7 @@ impl Replay {
     }
 
     /// Handles a step of the expiry pass. `pass` is `None` if the pass is complete or the store failed.
-    pub fn on_expiry_step(&mut self, now: MonoMicros, pass: Option<ExpiryPass>) {
+    pub fn on_expiry_step(&mut self, now: MonoMicros, pass: Option<HintExpiryPass>) {
         self.expiry = match pass {
             Some(pass) => ExpiryState::Due(pass),
             None => ExpiryState::Idle(now + EXPIRY_PAUSE),
@@ -312,15 +315,15 @@ impl Replay {
     /// The backlog and replay rate of each target.
     #[must_use]
     pub fn status(&self, now: Now, stats: &[HintStats]) -> Vec<HintTargetStatus> {
-        let status = |stat: &HintStats| {
-            let node = NodeId(stat.target);
+        let status = |target_stats: &HintStats| {
+            let node = NodeId(target_stats.target);
             let target = self.targets.get(&node);
             HintTargetStatus {
                 target: node,
                 is_up: target.is_some_and(Target::is_up),
-                keys: stat.keys,
-                bytes: stat.bytes,
-                oldest_ms: now.wall.0.saturating_sub(stat.oldest.millis()),
+                keys: target_stats.keys,
+                bytes: target_stats.bytes,
+                oldest_ms: now.wall.0.saturating_sub(target_stats.oldest.millis()),
                 rate: target.map_or(0, |target| target.rate(now.mono)),
                 replayed: target.map_or(0, Target::replayed),
                 in_flight: target.map_or(0, Target::in_flight),
@@ -341,13 +344,15 @@ impl Replay {
     /// Samples the hint sequence number periodically, and advances `settled_below` to the newest sample that
     /// is old enough.
     fn sample_sequence(&mut self, now: MonoMicros, stats: &[HintStats]) {
-        let Some(sequence) = stats.iter().map(|stat| stat.next_sequence).max() else { return };
-        let every = self.config.settle / SETTLE_SAMPLES;
-        if self.sequence_samples.back().is_none_or(|(at, _)| now.since(*at) >= every) {
+        let Some(sequence) = stats.iter().map(|target_stats| target_stats.next_sequence).max() else {
+            return;
+        };
+        let sample_interval = self.config.settle_delay / SETTLE_SAMPLES;
+        if self.sequence_samples.back().is_none_or(|(at, _)| now.since(*at) >= sample_interval) {
             self.sequence_samples.push_back((now, sequence));
         }
         while let Some(&(at, sequence)) = self.sequence_samples.front()
-            && now.since(at) >= self.config.settle
+            && now.since(at) >= self.config.settle_delay
         {
             self.settled_below = sequence;
             self.sequence_samples.pop_front();
@@ -356,18 +361,18 @@ impl Replay {
 
     fn refill(&mut self, now: MonoMicros) {
         let rate = u64::from(self.config.rate.max(1));
-        let capacity = (rate / BURST_DIVISOR).max(1) * TOKEN;
+        let capacity = (rate / BURST_DIVISOR).max(1) * TOKENS_PER_KEY;
         let gained = now.micros_since(self.refilled_at).saturating_mul(rate);
         self.tokens = self.tokens.saturating_add(gained).min(capacity);
         self.refilled_at = self.refilled_at.max(now);
-        let others = (self.ring.members().len() as u64).saturating_sub(1).max(1);
+        let other_members = (self.ring.members().len() as u64).saturating_sub(1).max(1);
         for target in self.targets.values_mut() {
-            target.refill(gained / others, (capacity / others).max(TOKEN));
+            target.refill(gained / other_members, (capacity / other_members).max(TOKENS_PER_KEY));
         }
     }
 
     /// Serves the targets round-robin, one key at a time, while tokens remain.
-    fn serve(&mut self, now: MonoMicros, effects: &mut Vec<ReplayEffect>) {
+    fn replay_round_robin(&mut self, now: MonoMicros, effects: &mut Vec<ReplayEffect>) {
         for (&node, target) in &mut self.targets {
             target.request_next_page(now, node, PAGE_HINTS, effects);
         }
@@ -378,14 +383,14 @@ impl Replay {
         let (ring, node, settled_below) = (&self.ring, self.config.node, self.settled_below);
         let is_eligible =
             |hint: &Hint| hint.sequence < settled_below || ring.is_replica(node, hint.key().slot());
-        while self.tokens >= TOKEN && !queue.is_empty() {
+        while self.tokens >= TOKENS_PER_KEY && !queue.is_empty() {
             queue.retain(|&node| {
-                if self.tokens < TOKEN {
+                if self.tokens < TOKENS_PER_KEY {
                     return true;
                 }
-                let next = self.targets.get_mut(&node).and_then(|target| target.next(now, is_eligible));
+                let next = self.targets.get_mut(&node).and_then(|target| target.next_hint(now, is_eligible));
                 let Some(hint) = next else { return false };
-                self.tokens -= TOKEN;
+                self.tokens -= TOKENS_PER_KEY;
                 self.last_served = node;
                 effects.push(ReplayEffect::Replay { target: node, hint });
                 true
@@ -399,17 +404,20 @@ impl Replay {
     /// Deletes hints that are too old, or whose target no longer owns any slot. Anti-entropy brings the
     /// current owners up to date.
     fn expire(&mut self, now: Now, stats: &[HintStats], effects: &mut Vec<ReplayEffect>) {
-        let has_left =
-            |stat: &&HintStats| !self.ring.members().is_empty() && !self.ring.contains(NodeId(stat.target));
-        let departed: BTreeSet<u64> = stats.iter().filter(has_left).map(|stat| stat.target).collect();
+        let has_left = |target_stats: &&HintStats| {
+            !self.ring.members().is_empty() && !self.ring.contains(NodeId(target_stats.target))
+        };
+        let departed: BTreeSet<u64> =
+            stats.iter().filter(has_left).map(|target_stats| target_stats.target).collect();
         let window_ms = u64::try_from(self.config.window.as_millis()).unwrap_or(u64::MAX);
         let before = Hlc::from_millis(now.wall.0.saturating_sub(window_ms));
         let pass = match std::mem::replace(&mut self.expiry, ExpiryState::Running) {
             ExpiryState::Idle(at)
                 if now.mono >= at
-                    && (!departed.is_empty() || stats.iter().any(|stat| stat.oldest < before)) =>
+                    && (!departed.is_empty()
+                        || stats.iter().any(|target_stats| target_stats.oldest < before)) =>
             {
-                ExpiryPass::with_departed(departed)
+                HintExpiryPass::with_departed(departed)
             }
             ExpiryState::Due(pass) => pass,
             other => {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gyre_storage::Hint;
 
-use super::{DeliveredHint, ReplayEffect, TOKEN};
+use super::{DeliveredHint, ReplayEffect, TOKENS_PER_KEY};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
@@ -25,13 +25,13 @@ pub(super) struct Target {
     is_up: bool,
     down_since: MonoMicros,
     /// Whether the store has stopped keeping hints for this target.
-    is_closed: bool,
+    is_past_hint_window: bool,
     /// Number of hints in the store.
     keys: u64,
     queue: VecDeque<Hint>,
     /// Cursors of the queued page and of the next page. A page starts after the hint in its cursor.
-    page_after: Option<Hint>,
-    next_after: Option<Hint>,
+    page_cursor: Option<Hint>,
+    next_page_cursor: Option<Hint>,
     is_reading: bool,
     in_flight: usize,
     /// Level of this target's own token bucket.
@@ -48,24 +48,24 @@ pub(super) struct Target {
 }
 
 impl Target {
-    pub(super) fn new(started: MonoMicros) -> Target {
+    pub(super) fn new(started_at: MonoMicros) -> Target {
         Target {
             is_up: false,
-            down_since: started,
-            is_closed: false,
+            down_since: started_at,
+            is_past_hint_window: false,
             keys: 0,
             queue: VecDeque::new(),
-            page_after: None,
-            next_after: None,
+            page_cursor: None,
+            next_page_cursor: None,
             is_reading: false,
             in_flight: 0,
             tokens: 0,
             acknowledged: Vec::new(),
             is_dropping: false,
-            paused_until: started,
+            paused_until: started_at,
             failures: 0,
             replayed: 0,
-            measured_at: started,
+            measured_at: started_at,
             replayed_at_last_sample: 0,
             rate: 0,
         }
@@ -102,11 +102,11 @@ impl Target {
     }
 
     /// Marks the target up. This does not reset the backoff, so a flapping link counts as repeated failures.
-    pub(super) fn set_up(&mut self) {
+    pub(super) fn mark_up(&mut self) {
         self.is_up = true;
     }
 
-    pub(super) fn set_down(&mut self, now: MonoMicros) {
+    pub(super) fn mark_down(&mut self, now: MonoMicros) {
         if self.is_up {
             self.is_up = false;
             self.down_since = now;
@@ -126,7 +126,7 @@ impl Target {
     }
 
     /// Stops or resumes storing hints, according to the hint window.
-    pub(super) fn close_or_open(
+    pub(super) fn enforce_hint_window(
         &mut self,
         now: MonoMicros,
         window: Duration,
@@ -134,12 +134,12 @@ impl Target {
         effects: &mut Vec<ReplayEffect>,
     ) {
         let is_past_window = !self.is_up && now.since(self.down_since) >= window;
-        if is_past_window != self.is_closed {
-            self.is_closed = is_past_window;
+        if is_past_window != self.is_past_hint_window {
+            self.is_past_hint_window = is_past_window;
             effects.push(if is_past_window {
-                ReplayEffect::Close { target: node }
+                ReplayEffect::StopStoringHints { target: node }
             } else {
-                ReplayEffect::Open { target: node }
+                ReplayEffect::ResumeStoringHints { target: node }
             });
         }
     }
@@ -166,33 +166,33 @@ impl Target {
             return;
         }
         self.is_reading = true;
-        self.page_after = self.next_after.clone();
-        effects.push(ReplayEffect::ReadPage { target: node, after: self.page_after.clone(), limit });
+        self.page_cursor = self.next_page_cursor.clone();
+        effects.push(ReplayEffect::ReadPage { target: node, after: self.page_cursor.clone(), limit });
     }
 
     pub(super) fn on_page(&mut self, now: MonoMicros, hints: Option<Vec<Hint>>, limit: usize) {
         self.is_reading = false;
         let Some(hints) = hints else { return self.back_off(now) };
         // Hints inserted behind the cursor in the meantime are found by the next pass.
-        self.next_after = hints.last().filter(|_| hints.len() >= limit).cloned();
-        if hints.is_empty() && self.page_after.is_none() {
+        self.next_page_cursor = hints.last().filter(|_| hints.len() >= limit).cloned();
+        if hints.is_empty() && self.page_cursor.is_none() {
             self.paused_until = now + BACKOFF_MIN;
         }
         if self.is_up {
             self.queue = hints.into();
         } else {
-            self.next_after = self.page_after.clone();
+            self.next_page_cursor = self.page_cursor.clone();
         }
     }
 
     /// Returns the next hint to replay. Hints that `is_eligible` rejects are skipped until a later pass.
-    pub(super) fn next(&mut self, now: MonoMicros, is_eligible: impl Fn(&Hint) -> bool) -> Option<Hint> {
-        if !self.is_ready(now) || self.in_flight >= IN_FLIGHT_MAX || self.tokens < TOKEN {
+    pub(super) fn next_hint(&mut self, now: MonoMicros, is_eligible: impl Fn(&Hint) -> bool) -> Option<Hint> {
+        if !self.is_ready(now) || self.in_flight >= IN_FLIGHT_MAX || self.tokens < TOKENS_PER_KEY {
             return None;
         }
         while let Some(hint) = self.queue.pop_front() {
             if is_eligible(&hint) {
-                self.tokens -= TOKEN;
+                self.tokens -= TOKENS_PER_KEY;
                 self.in_flight += 1;
                 return Some(hint);
             }
@@ -222,10 +222,10 @@ impl Target {
         batch_size: usize,
         effects: &mut Vec<ReplayEffect>,
     ) {
-        let is_last = self.queue.is_empty() && self.in_flight == 0;
+        let is_page_done = self.queue.is_empty() && self.in_flight == 0;
         if self.is_dropping
             || self.acknowledged.is_empty()
-            || (self.acknowledged.len() < batch_size && !is_last)
+            || (self.acknowledged.len() < batch_size && !is_page_done)
         {
             return;
         }
@@ -250,6 +250,6 @@ impl Target {
 
     fn rewind_page(&mut self) {
         self.queue.clear();
-        self.next_after = self.page_after.clone();
+        self.next_page_cursor = self.page_cursor.clone();
     }
 }

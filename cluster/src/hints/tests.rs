@@ -7,14 +7,14 @@ use std::time::Duration;
 use gyre_storage::{Body, Cell, Hint, HintStats, Hlc, KeyRef, Record, Row, Store, UnixMillis, Version};
 use proptest::prelude::*;
 
-use super::{DeliveredHint, REPLAY_RATE_DEFAULT, Replay, ReplayConfig, ReplayEffect};
+use super::{DeliveredHint, HintedHandoff, REPLAY_RATE_DEFAULT, ReplayConfig, ReplayEffect};
 use crate::node::NodeId;
 use crate::ring::{Ring, RingMember};
 use crate::time::{MonoMicros, Now};
 
 const LOCAL: NodeId = NodeId(1);
 const ACTOR: u64 = 11;
-const WALL: u64 = 100_000_000;
+const WALL_MS: u64 = 100_000_000;
 
 fn ring(nodes: u64) -> Arc<Ring> {
     let member = |id| RingMember::new(NodeId(id), 16);
@@ -30,12 +30,12 @@ fn keys(nodes: u64, is_replica: bool) -> impl Iterator<Item = String> {
 }
 
 fn version(hlc: u64) -> Version {
-    Version { hlc: Hlc(WALL << 16 | hlc), node: 9 }
+    Version { hlc: Hlc(WALL_MS << 16 | hlc), node: 9 }
 }
 
 /// A [`HintedHandoff`], its store, and the records that each target has received.
 struct World {
-    handoff: Replay,
+    handoff: HintedHandoff,
     store: Store,
     now: Now,
     received: BTreeMap<NodeId, BTreeMap<Vec<u8>, Record>>,
@@ -50,11 +50,11 @@ impl World {
         World::with_settle_delay(nodes, Duration::ZERO)
     }
 
-    fn with_settle_delay(nodes: u64, settle: Duration) -> World {
-        let now = Now { mono: MonoMicros(5_000_000), wall: UnixMillis(WALL) };
-        let config = ReplayConfig { settle, ..ReplayConfig::new(LOCAL, ACTOR) };
+    fn with_settle_delay(nodes: u64, settle_delay: Duration) -> World {
+        let now = Now { mono: MonoMicros(5_000_000), wall: UnixMillis(WALL_MS) };
+        let config = ReplayConfig { settle_delay, ..ReplayConfig::new(LOCAL, ACTOR) };
         World {
-            handoff: Replay::new(config, ring(nodes), now.mono),
+            handoff: HintedHandoff::new(config, ring(nodes), now.mono),
             store: Store::in_memory(),
             now,
             received: BTreeMap::new(),
@@ -115,11 +115,11 @@ impl World {
                 let pass = self.store.expire_hints(pass, before, limit).unwrap();
                 self.handoff.on_expiry_step(self.now.mono, pass);
             }
-            ReplayEffect::Close { target } => {
+            ReplayEffect::StopStoringHints { target } => {
                 self.store.close_hints(target.0, true);
                 self.other_effects.push(effect);
             }
-            ReplayEffect::Open { target } => {
+            ReplayEffect::ResumeStoringHints { target } => {
                 self.store.close_hints(target.0, false);
                 self.other_effects.push(effect);
             }
@@ -153,7 +153,7 @@ impl World {
         }
     }
 
-    fn pending(&self) -> u64 {
+    fn pending_hints(&self) -> u64 {
         self.store.hint_stats().iter().map(|stat| stat.keys).sum()
     }
 }
@@ -163,10 +163,10 @@ fn nothing_is_replayed_to_a_target_that_is_down() {
     let mut world = World::new(5);
     world.write("a", 1, &[NodeId(2)]);
     world.run(100);
-    assert_eq!((world.pending(), world.received.len()), (1, 0));
+    assert_eq!((world.pending_hints(), world.received.len()), (1, 0));
     world.handoff.peer_up(NodeId(2));
     world.run(10);
-    assert_eq!(world.pending(), 0);
+    assert_eq!(world.pending_hints(), 0);
     assert_eq!(world.received[&NodeId(2)][&b"a"[..]].base(), version(1));
 }
 
@@ -178,18 +178,18 @@ fn a_hint_stays_until_the_target_has_acknowledged() {
     world.wait(10);
     world.step();
     world.step();
-    assert_eq!((world.in_flight.len(), world.pending()), (1, 1), "sent once, and the hint remains");
+    assert_eq!((world.in_flight.len(), world.pending_hints()), (1, 1), "sent once, and the hint remains");
     world.complete_replay(false);
     world.wait(900);
     world.step();
-    assert_eq!((world.in_flight.len(), world.pending()), (0, 1), "no retry during the backoff");
+    assert_eq!((world.in_flight.len(), world.pending_hints()), (0, 1), "no retry during the backoff");
     world.wait(200);
     world.step();
     world.step();
     assert_eq!(world.in_flight.len(), 1);
     world.complete_replay(true);
     world.step();
-    assert_eq!(world.pending(), 0);
+    assert_eq!(world.pending_hints(), 0);
 }
 
 #[test]
@@ -204,9 +204,9 @@ fn a_row_missed_during_its_replay_is_replayed_again() {
     world.complete_replay(true);
     world.write("a", 2, &[NodeId(2)]);
     world.step();
-    assert_eq!(world.pending(), 1, "the hint now refers to the newer row");
+    assert_eq!(world.pending_hints(), 1, "the hint now refers to the newer row");
     world.run(10);
-    assert_eq!(world.pending(), 0);
+    assert_eq!(world.pending_hints(), 0);
     assert_eq!(world.received[&NodeId(2)][&b"a"[..]].base(), version(2));
 }
 
@@ -258,8 +258,8 @@ fn the_burst_after_an_idle_period_is_limited() {
             world.complete_replay(true);
         }
     });
-    let done: usize = world.received.values().map(BTreeMap::len).sum();
-    assert!(done <= REPLAY_RATE_DEFAULT as usize / 10, "a burst of {done} keys");
+    let replayed: usize = world.received.values().map(BTreeMap::len).sum();
+    assert!(replayed <= REPLAY_RATE_DEFAULT as usize / 10, "a burst of {replayed} keys");
 }
 
 #[test]
@@ -281,25 +281,25 @@ fn a_failing_target_does_not_block_another() {
     assert_eq!(world.received[&NodeId(3)].len(), 300);
     assert!(!world.received.contains_key(&NodeId(2)));
     world.run(7_000);
-    assert_eq!((world.pending(), world.received[&NodeId(2)].len()), (0, 300));
+    assert_eq!((world.pending_hints(), world.received[&NodeId(2)].len()), (0, 300));
 }
 
 #[test]
 fn fallback_rows_are_deleted_after_delivery_and_replica_rows_stay() {
     let mut world = World::new(8);
     let fallback = keys(8, false).next().unwrap();
-    let own = keys(8, true).next().unwrap();
+    let owned_key = keys(8, true).next().unwrap();
     world.write(&fallback, 1, &[NodeId(2), NodeId(3)]);
-    world.write(&own, 1, &[NodeId(2)]);
+    world.write(&owned_key, 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
     world.run(10);
     let read = |world: &World, key: &str| world.store.read(KeyRef::new(0, key.as_bytes())).unwrap();
     assert!(!read(&world, &fallback).is_absent(), "another replica still lacks the row");
     world.handoff.peer_up(NodeId(3));
     world.run(10);
-    assert_eq!(world.pending(), 0);
+    assert_eq!(world.pending_hints(), 0);
     assert!(read(&world, &fallback).is_absent());
-    assert!(!read(&world, &own).is_absent());
+    assert!(!read(&world, &owned_key).is_absent());
     assert_eq!(world.store.hint_counts().handed_off, 1);
 }
 
@@ -308,25 +308,25 @@ fn fallback_rows_are_deleted_after_delivery_and_replica_rows_stay() {
 fn fallback_rows_are_replayed_only_after_the_settle_delay() {
     let mut world = World::with_settle_delay(8, Duration::from_secs(10));
     let fallback: Vec<String> = keys(8, false).take(2).collect();
-    let own = keys(8, true).next().unwrap();
+    let owned_key = keys(8, true).next().unwrap();
     world.write(&fallback[0], 1, &[NodeId(2)]);
-    world.write(&own, 1, &[NodeId(2)]);
+    world.write(&owned_key, 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
     world.run(600);
     assert_eq!(
         world.received[&NodeId(2)].keys().collect::<Vec<_>>(),
-        [own.as_bytes()],
+        [owned_key.as_bytes()],
         "rows of its own slots have no delay"
     );
     world.write(&fallback[1], 2, &[NodeId(2)]);
     world.run(500);
-    assert_eq!((world.received[&NodeId(2)].len(), world.pending()), (2, 1), "the first has settled");
+    assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1), "the first has settled");
     // The hint is stored again, which restarts its delay.
     world.write(&fallback[1], 1, &[NodeId(2)]);
     world.run(800);
-    assert_eq!(world.pending(), 1);
+    assert_eq!(world.pending_hints(), 1);
     world.run(500);
-    assert_eq!((world.pending(), world.store.hint_counts().handed_off), (0, 2));
+    assert_eq!((world.pending_hints(), world.store.hint_counts().handed_off), (0, 2));
 }
 
 #[test]
@@ -345,7 +345,7 @@ fn a_record_with_this_nodes_counter_cell_is_not_deleted() {
     }
     world.handoff.peer_up(NodeId(2));
     world.run(10);
-    assert_eq!(world.pending(), 0);
+    assert_eq!(world.pending_hints(), 0);
     let is_absent = |name: &String| world.store.read(KeyRef::new(0, name.as_bytes())).unwrap().is_absent();
     assert_eq!([is_absent(&names[0]), is_absent(&names[1])], [false, true]);
 }
@@ -357,7 +357,7 @@ fn no_rows_are_deleted_without_a_ring() {
     world.write("a", 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
     world.run(10);
-    assert_eq!((world.pending(), world.store.hint_counts().handed_off), (0, 0));
+    assert_eq!((world.pending_hints(), world.store.hint_counts().handed_off), (0, 0));
 }
 
 #[test]
@@ -374,19 +374,19 @@ fn after_the_hint_window_hints_are_dropped_and_slots_marked_for_repair() {
     world.step();
     assert_eq!(
         world.other_effects,
-        [ReplayEffect::Close { target: NodeId(2) }],
+        [ReplayEffect::StopStoringHints { target: NodeId(2) }],
         "a peer that was never seen counts as down since startup"
     );
-    assert_eq!((world.pending(), world.store.hint_counts().expired), (0, 1));
+    assert_eq!((world.pending_hints(), world.store.hint_counts().expired), (0, 1));
     world.write("new", 2, &[NodeId(2), NodeId(3)]);
-    assert_eq!((world.pending(), world.store.hint_counts().dropped), (1, 1));
+    assert_eq!((world.pending_hints(), world.store.hint_counts().dropped), (1, 1));
     let marked: Vec<u16> = world.store.marked_slots().unwrap().into_iter().map(|(slot, _)| slot).collect();
     let mut expected = ["old", "new"].map(|key| KeyRef::new(0, key.as_bytes()).slot());
     expected.sort_unstable();
     assert_eq!(marked, expected);
     world.handoff.peer_up(NodeId(2));
     world.step();
-    assert_eq!(world.other_effects.last(), Some(&ReplayEffect::Open { target: NodeId(2) }));
+    assert_eq!(world.other_effects.last(), Some(&ReplayEffect::ResumeStoringHints { target: NodeId(2) }));
     world.write("newer", 3, &[NodeId(2)]);
     assert!(world.store.hint_stats().iter().any(|stat: &HintStats| stat.target == 2));
 }
@@ -396,10 +396,10 @@ fn hints_for_a_departed_node_are_dropped_and_slots_marked_for_repair() {
     let mut world = World::new(5);
     world.write("a", 1, &[NodeId(2), NodeId(5)]);
     world.step();
-    assert_eq!(world.pending(), 2);
+    assert_eq!(world.pending_hints(), 2);
     world.handoff.set_ring(ring(4));
     world.step();
-    assert_eq!((world.pending(), world.store.marked_slots().unwrap().len()), (1, 1));
+    assert_eq!((world.pending_hints(), world.store.marked_slots().unwrap().len()), (1, 1));
 }
 
 #[test]
@@ -445,13 +445,13 @@ proptest! {
         let mut world = World::new(7);
         world.page_limit = page_limit;
         let mut missed: BTreeMap<(NodeId, Vec<u8>), Version> = BTreeMap::new();
-        for (at, (action, key, node)) in script.into_iter().enumerate() {
+        for (step_index, (action, key, node)) in script.into_iter().enumerate() {
             let target = NodeId(node);
             match action {
                 0..4 => {
                     let name = format!("key-{key}");
-                    world.write(&name, at as u64, &[target]);
-                    missed.insert((target, name.into_bytes()), version(at as u64));
+                    world.write(&name, step_index as u64, &[target]);
+                    missed.insert((target, name.into_bytes()), version(step_index as u64));
                 }
                 4 => world.handoff.peer_up(target),
                 5 => world.handoff.peer_down(world.now.mono, target),
@@ -462,9 +462,9 @@ proptest! {
                 }
             }
             for ((target, key), version) in &missed {
-                let has = world.received.get(target).and_then(|received| received.get(key)).is_some_and(|r| r.base() >= *version);
+                let has_row = world.received.get(target).and_then(|received| received.get(key)).is_some_and(|r| r.base() >= *version);
                 let hints = world.store.hints_page(target.0, None, usize::MAX).unwrap();
-                prop_assert!(has || hints.iter().any(|hint| hint.key == *key), "a hint was deleted too early");
+                prop_assert!(has_row || hints.iter().any(|hint| hint.key == *key), "a hint was deleted too early");
             }
         }
         while !world.in_flight.is_empty() {
@@ -474,6 +474,6 @@ proptest! {
             world.handoff.peer_up(NodeId(node));
         }
         world.run(8_000);
-        prop_assert_eq!(world.pending(), 0);
+        prop_assert_eq!(world.pending_hints(), 0);
     }
 }

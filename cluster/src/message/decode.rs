@@ -11,14 +11,14 @@ use super::{
     CasMode, ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange, flag,
     kind, projection, reason,
 };
-use crate::level::{Consistency, Level, Quorums};
+use crate::level::{Consistency, Level, QuorumMode};
 use crate::node::NodeId;
 use crate::receipt::Receipt;
 use crate::rmw::{Rmw, RmwError, RmwReply};
 use crate::time::MonoMicros;
-use crate::topology::Databases;
+use crate::topology::DatabaseRange;
 use crate::transaction::paxos::{PaxosReply, PaxosRequest};
-use crate::transaction::{Members, TransactionId};
+use crate::transaction::{TransactionId, TransactionMembers};
 use crate::wire::{self, Malformed};
 
 impl<'a> Message<'a> {
@@ -88,10 +88,10 @@ impl<'a> Reader<'a> {
                     2 => CasMode::Resolve,
                     _ => return Err(DecodeError::Malformed),
                 };
-                let quorums = if self.bool()? { Quorums::Strict } else { Quorums::Sloppy };
+                let quorum_mode = if self.bool()? { QuorumMode::Strict } else { QuorumMode::Sloppy };
                 match self.row()? {
                     (row, HintTargets::NONE) => {
-                        Message::Cas { request, requested_at, expected_digest, mode, quorums, row }
+                        Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row }
                     }
                     _ => return Err(DecodeError::Malformed),
                 }
@@ -111,8 +111,9 @@ impl<'a> Reader<'a> {
             }
             kind::PAXOS => {
                 let (request, transaction) = (self.request()?, TransactionId(self.version()?));
-                let (step, members) = self
-                    .decode_rest(|reader| Ok((PaxosRequest::read(reader)?, reader.option(Members::read)?)))?;
+                let (step, members) = self.decode_rest(|reader| {
+                    Ok((PaxosRequest::read(reader)?, reader.option(TransactionMembers::read)?))
+                })?;
                 Message::Paxos { request, transaction, step, members }
             }
             kind::VOTED => {
@@ -134,7 +135,7 @@ impl<'a> Reader<'a> {
                 let former_primary = Some(NodeId(self.u64()?)).filter(|node| node.0 != 0);
                 let may_fail_over = self.bool()?;
                 let (read, write) = (self.consistency()?, self.level()?);
-                let levels = Levels { read, write: write.consistency, quorums: write.quorums };
+                let levels = Levels { read, write: write.consistency, quorum_mode: write.quorum_mode };
                 let key = self.key()?;
                 let rmw = Rmw::decode(self.rest()).map_err(|_| DecodeError::Malformed)?;
                 Message::Rmw {
@@ -198,7 +199,7 @@ impl<'a> Reader<'a> {
                 let nonce = self.u64()?;
                 let reading = match self.bytes.is_empty() {
                     true => None,
-                    false => Some(ClockReading { wall_us: self.u64()?, time_us: self.option()? }),
+                    false => Some(ClockReading { wall_us: self.u64()?, agreed_time_us: self.option()? }),
                 };
                 Message::Pong { nonce, reading }
             }
@@ -234,11 +235,13 @@ impl<'a> Reader<'a> {
                 Patch::read(patch, version).ok_or(DecodeError::Malformed)?;
                 (Cell::Patch, Body::Value(patch))
             }
-            string => {
+            string_flags => {
                 // The rotation leaves any other flag above the two bits of the string encoding, which yields
                 // an invalid code.
-                let form = StringEncoding::from_code((string & !flag::EXPIRY).rotate_right(flag::FORM_SHIFT));
-                (Cell::Register, Body::string(self.rest(), form.ok_or(DecodeError::Malformed)?))
+                let encoding = StringEncoding::from_code(
+                    (string_flags & !flag::EXPIRY).rotate_right(flag::ENCODING_SHIFT),
+                );
+                (Cell::Register, Body::string(self.rest(), encoding.ok_or(DecodeError::Malformed)?))
             }
         };
         Ok((Row { key, cell, version, expiry, body }, hints))
@@ -382,8 +385,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn databases(&mut self) -> Result<Databases, DecodeError> {
-        let databases = Databases { first: self.u8()?, last: self.u8()? };
+    fn databases(&mut self) -> Result<DatabaseRange, DecodeError> {
+        let databases = DatabaseRange { first: self.u8()?, last: self.u8()? };
         if databases.first <= databases.last { Ok(databases) } else { Err(DecodeError::Malformed) }
     }
 

@@ -5,7 +5,7 @@ use gyre_storage::{
 };
 
 use super::{HintTargets, Message, Reason, RequestId, ScanRange, flag, kind, projection, reason};
-use crate::level::{Level, Quorums};
+use crate::level::{Level, QuorumMode};
 use crate::wire;
 
 impl Message<'_> {
@@ -13,45 +13,45 @@ impl Message<'_> {
     pub fn encode_head(&self, out: &mut Vec<u8>) {
         match self {
             Message::Apply { request, row, hints } => {
-                put_kind(out, kind::APPLY, *request);
+                put_header(out, kind::APPLY, *request);
                 put_row(out, row, *hints);
             }
-            Message::Applied { request } => put_kind(out, kind::APPLIED, *request),
+            Message::Applied { request } => put_header(out, kind::APPLIED, *request),
             Message::Superseded { request, by_rmw } => {
-                put_kind(out, kind::SUPERSEDED, *request);
+                put_header(out, kind::SUPERSEDED, *request);
                 out.push(u8::from(*by_rmw));
             }
-            Message::Cas { request, requested_at, expected_digest, mode, quorums, row } => {
-                put_kind(out, kind::CAS, *request);
+            Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row } => {
+                put_header(out, kind::CAS, *request);
                 put_u64(out, requested_at.0);
                 put_u64(out, *expected_digest);
-                out.extend([*mode as u8, u8::from(*quorums == Quorums::Strict)]);
+                out.extend([*mode as u8, u8::from(*quorum_mode == QuorumMode::Strict)]);
                 put_row(out, row, HintTargets::NONE);
             }
-            Message::Conflict { request } => put_kind(out, kind::CONFLICT, *request),
+            Message::Conflict { request } => put_header(out, kind::CONFLICT, *request),
             Message::CasPrepared { request, prepared_id } => {
-                put_kind(out, kind::CAS_PREPARED, *request);
+                put_header(out, kind::CAS_PREPARED, *request);
                 put_u64(out, prepared_id.0);
             }
             Message::CasDecision { request, prepared_id, is_commit } => {
-                put_kind(out, kind::CAS_DECISION, *request);
+                put_header(out, kind::CAS_DECISION, *request);
                 put_u64(out, prepared_id.0);
                 out.push(u8::from(*is_commit));
             }
-            Message::Prepare { request, .. } => put_kind(out, kind::PREPARE, *request),
-            Message::Prepared { request } => put_kind(out, kind::PREPARED, *request),
+            Message::Prepare { request, .. } => put_header(out, kind::PREPARE, *request),
+            Message::Prepared { request } => put_header(out, kind::PREPARED, *request),
             Message::Cancel { request, transaction } => {
-                put_kind(out, kind::CANCEL, *request);
+                put_header(out, kind::CANCEL, *request);
                 put_version(out, transaction.0);
             }
             Message::Paxos { request, transaction, step, members } => {
-                put_kind(out, kind::PAXOS, *request);
+                put_header(out, kind::PAXOS, *request);
                 put_version(out, transaction.0);
                 step.put(out);
                 wire::put_option(out, members.as_ref(), |out, members| members.put(out));
             }
             Message::Voted { request, reply } => {
-                put_kind(out, kind::VOTED, *request);
+                put_header(out, kind::VOTED, *request);
                 reply.put(out);
             }
             Message::Forget { transaction } => {
@@ -60,13 +60,13 @@ impl Message<'_> {
             }
             Message::Read { request, level, key } => put_read(out, kind::READ, *request, *level, key),
             Message::Digest { request, level, key } => put_read(out, kind::DIGEST, *request, *level, key),
-            Message::Found { request, .. } => put_kind(out, kind::FOUND, *request),
+            Message::Found { request, .. } => put_header(out, kind::FOUND, *request),
             Message::DigestReply { request, digest } => {
-                put_kind(out, kind::DIGEST_REPLY, *request);
+                put_header(out, kind::DIGEST_REPLY, *request);
                 put_u64(out, *digest);
             }
             Message::Repair { request, key, .. } => {
-                put_kind(out, kind::REPAIR, *request);
+                put_header(out, kind::REPAIR, *request);
                 put_key(out, key);
             }
             Message::Rmw {
@@ -79,7 +79,7 @@ impl Message<'_> {
                 levels,
                 rmw,
             } => {
-                put_kind(out, kind::RMW, *request);
+                put_header(out, kind::RMW, *request);
                 put_u64(out, deadline.0);
                 put_u64(out, requested_at.0);
                 put_u64(out, former_primary.map_or(0, |node| node.0));
@@ -90,7 +90,7 @@ impl Message<'_> {
                 rmw.encode(out);
             }
             Message::RmwResult { request, receipt, result } => {
-                put_kind(out, kind::RMW_RESULT, *request);
+                put_header(out, kind::RMW_RESULT, *request);
                 crate::wire::put_option(out, *receipt, |out, receipt| receipt.encode(out));
                 match result {
                     Ok(reply) => {
@@ -109,15 +109,15 @@ impl Message<'_> {
                 put_u64(out, requested_at.0);
             }
             Message::Closing => out.push(kind::CLOSING),
-            Message::InProgress { request } => put_kind(out, kind::IN_PROGRESS, *request),
+            Message::InProgress { request } => put_header(out, kind::IN_PROGRESS, *request),
             Message::Failed { request, reason } => put_failed(out, *request, *reason),
             Message::Scan { request, range } => put_range(out, kind::SCAN, *request, range),
             Message::Count { request, slots } => {
-                put_kind(out, kind::COUNT, *request);
+                put_header(out, kind::COUNT, *request);
                 out.extend_from_slice(&slots.to_bytes());
             }
             Message::Scanned { request, page } => {
-                put_kind(out, kind::SCANNED, *request);
+                put_header(out, kind::SCANNED, *request);
                 put_option(out, page.next);
                 for LiveKey { name, digest, expiry, kind } in &page.keys {
                     put_bytes(out, name);
@@ -127,23 +127,23 @@ impl Message<'_> {
                 }
             }
             Message::Counted { request, counts } => {
-                put_kind(out, kind::COUNTED, *request);
+                put_header(out, kind::COUNTED, *request);
                 for KeyCount { keys, expiring, ttl_ms } in counts {
                     [keys, expiring, ttl_ms].into_iter().for_each(|number| put_u64(out, *number));
                 }
             }
-            Message::ClockRead { request } => put_kind(out, kind::CLOCK_READ, *request),
+            Message::ClockRead { request } => put_header(out, kind::CLOCK_READ, *request),
             Message::ClockReply { request, clock } => {
-                put_kind(out, kind::CLOCK_REPLY, *request);
+                put_header(out, kind::CLOCK_REPLY, *request);
                 put_u64(out, clock.0);
             }
             Message::Flush { request, databases, version } => {
-                put_kind(out, kind::FLUSH, *request);
+                put_header(out, kind::FLUSH, *request);
                 out.extend([databases.first, databases.last]);
                 put_version(out, *version);
             }
-            Message::Flushed { request } => put_kind(out, kind::FLUSHED, *request),
-            Message::RoutingEpoch { epoch } => put_kind(out, kind::ROUTING_EPOCH, RequestId(*epoch)),
+            Message::Flushed { request } => put_header(out, kind::FLUSHED, *request),
+            Message::RoutingEpoch { epoch } => put_header(out, kind::ROUTING_EPOCH, RequestId(*epoch)),
             Message::Topology { .. } => out.push(kind::TOPOLOGY),
             Message::Bootstrap { .. } => out.push(kind::BOOTSTRAP),
             Message::Gossip { .. } => out.push(kind::GOSSIP),
@@ -151,9 +151,9 @@ impl Message<'_> {
             Message::RingPaxos { .. } => out.push(kind::RING_PAXOS),
             Message::KeyUsage { .. } => out.push(kind::KEY_USAGE),
             Message::AntiEntropy { .. } => out.push(kind::ANTI_ENTROPY),
-            Message::PubSub { request, .. } => put_kind(out, kind::PUB_SUB, *request),
-            Message::RpcReply { request, .. } => put_kind(out, kind::RPC_REPLY, *request),
-            Message::RunTransaction { request, .. } => put_kind(out, kind::RUN_TRANSACTION, *request),
+            Message::PubSub { request, .. } => put_header(out, kind::PUB_SUB, *request),
+            Message::RpcReply { request, .. } => put_header(out, kind::RPC_REPLY, *request),
+            Message::RunTransaction { request, .. } => put_header(out, kind::RUN_TRANSACTION, *request),
             Message::ChangesRequest { requested_at, process, from } => {
                 out.push(kind::CHANGES_REQUEST);
                 [requested_at.0, *process, *from].into_iter().for_each(|number| put_u64(out, number));
@@ -168,12 +168,12 @@ impl Message<'_> {
                     put_version(out, *version);
                 }
             }
-            Message::Ping { nonce } => put_kind(out, kind::PING, RequestId(*nonce)),
+            Message::Ping { nonce } => put_header(out, kind::PING, RequestId(*nonce)),
             Message::Pong { nonce, reading } => {
-                put_kind(out, kind::PONG, RequestId(*nonce));
+                put_header(out, kind::PONG, RequestId(*nonce));
                 if let Some(reading) = reading {
                     put_u64(out, reading.wall_us);
-                    put_option(out, reading.time_us);
+                    put_option(out, reading.agreed_time_us);
                 }
             }
             Message::StoreHint { target, key, missed } => {
@@ -223,7 +223,7 @@ fn put_row(out: &mut Vec<u8>, row: &Row<'_>, hints: HintTargets<'_>) {
         _ if row.cell == Cell::Patch => flag::PATCH,
         Body::Tombstone => flag::TOMBSTONE,
         Body::Value(_) => 0,
-        Body::ValueWithEncoding(form, _) => StringEncoding::code(Some(form)) << flag::FORM_SHIFT,
+        Body::ValueWithEncoding(encoding, _) => StringEncoding::code(Some(encoding)) << flag::ENCODING_SHIFT,
         Body::Counter { .. } => flag::COUNTER,
         Body::Siblings { .. } => flag::SIBLINGS,
     };
@@ -254,7 +254,7 @@ fn put_row(out: &mut Vec<u8>, row: &Row<'_>, hints: HintTargets<'_>) {
 }
 
 fn put_failed(out: &mut Vec<u8>, request: RequestId, reason: Reason) {
-    put_kind(out, kind::FAILED, request);
+    put_header(out, kind::FAILED, request);
     let (code, needed, count) = match reason {
         Reason::Storage => (reason::STORAGE, 0, 0),
         Reason::LargeCollection => (reason::LARGE_COLLECTION, 0, 0),
@@ -270,7 +270,7 @@ fn put_failed(out: &mut Vec<u8>, request: RequestId, reason: Reason) {
 }
 
 fn put_range(out: &mut Vec<u8>, kind: u8, request: RequestId, range: &ScanRange) {
-    put_kind(out, kind, request);
+    put_header(out, kind, request);
     out.push(range.db);
     put_u64(out, range.from);
     put_u64(out, range.end);
@@ -278,13 +278,13 @@ fn put_range(out: &mut Vec<u8>, kind: u8, request: RequestId, range: &ScanRange)
     out.extend_from_slice(&range.bytes_max.to_le_bytes());
 }
 
-fn put_kind(out: &mut Vec<u8>, kind: u8, request: RequestId) {
+fn put_header(out: &mut Vec<u8>, kind: u8, request: RequestId) {
     out.push(kind);
     put_u64(out, request.0);
 }
 
 fn put_read(out: &mut Vec<u8>, kind: u8, request: RequestId, level: Level, key: &KeyRef<'_>) {
-    put_kind(out, kind, request);
+    put_header(out, kind, request);
     out.push(level.to_byte());
     put_key(out, key);
 }

@@ -65,15 +65,15 @@ mod tests;
 
 use gyre_storage::{Hlc, KeyChanges, KeyCount, KeyRef, KeysPage, Record, Row, SlotSet, UnixMillis, Version};
 
-use crate::level::{Consistency, Level, Quorums};
+use crate::level::{Consistency, Level, QuorumMode};
 use crate::node::NodeId;
 use crate::receipt::Receipt;
 use crate::ring::PREFERENCE_LIST_LEN_MAX;
 use crate::rmw::{Rmw, RmwError, RmwReply};
 use crate::time::MonoMicros;
-use crate::topology::Databases;
+use crate::topology::DatabaseRange;
 use crate::transaction::paxos::{PaxosReply, PaxosRequest};
-use crate::transaction::{Members, TransactionId};
+use crate::transaction::{TransactionId, TransactionMembers};
 
 /// Correlates a reply with its request. The sender chooses it, and it is opaque to the receiver.
 /// [`RequestId::NONE`] requests no reply.
@@ -93,24 +93,24 @@ pub struct Levels {
     /// How many replicas must acknowledge a write.
     pub write: Consistency,
     /// Whether fallbacks count toward both quorums.
-    pub quorums: Quorums,
+    pub quorum_mode: QuorumMode,
 }
 
 impl Levels {
     /// The read consistency level with the quorum mode.
     pub const fn read_level(self) -> Level {
-        Level { consistency: self.read, quorums: self.quorums }
+        Level { consistency: self.read, quorum_mode: self.quorum_mode }
     }
 
     /// The write consistency level with the quorum mode.
     pub const fn write_level(self) -> Level {
-        Level { consistency: self.write, quorums: self.quorums }
+        Level { consistency: self.write, quorum_mode: self.quorum_mode }
     }
 }
 
 impl From<(Consistency, Consistency)> for Levels {
     fn from((read, write): (Consistency, Consistency)) -> Levels {
-        Levels { read, write, quorums: Quorums::default() }
+        Levels { read, write, quorum_mode: QuorumMode::default() }
     }
 }
 
@@ -242,7 +242,7 @@ pub enum Message<'a> {
         /// The expected digest: that of the record from which the row was computed.
         expected_digest: u64,
         mode: CasMode,
-        quorums: Quorums,
+        quorum_mode: QuorumMode,
         row: Row<'a>,
     },
     /// The record does not have the expected digest, and nothing was stored.
@@ -273,7 +273,7 @@ pub enum Message<'a> {
         step: PaxosRequest,
         /// Lets a receiver create its transaction record. The coordinator sends `None`, because it addresses
         /// only participants that have prepared, which have a record already.
-        members: Option<Members>,
+        members: Option<TransactionMembers>,
     },
     /// The reply to a [`Message::Paxos`].
     Voted { request: RequestId, reply: PaxosReply },
@@ -368,7 +368,7 @@ pub enum Message<'a> {
     /// Delete every row of `databases` up to `version`. Answered by [`Message::Flushed`].
     Flush {
         request: RequestId,
-        databases: Databases,
+        databases: DatabaseRange,
         /// The flush version.
         version: Version,
     },
@@ -443,7 +443,7 @@ pub enum Message<'a> {
 impl<'a> Message<'a> {
     /// The key that the receiver reads immediately to serve the message. `None` for an RMW, which reads
     /// later.
-    pub fn key_read(&self) -> Option<KeyRef<'a>> {
+    pub fn key_to_read(&self) -> Option<KeyRef<'a>> {
         match self {
             Message::Read { key, .. } | Message::Digest { key, .. } => Some(*key),
             _ => None,
@@ -477,7 +477,7 @@ pub struct ClockReading {
     /// Its wall clock.
     pub wall_us: u64,
     /// The agreed time from which it assigns versions ([`crate::clock::agreement`]), once it has one.
-    pub time_us: Option<u64>,
+    pub agreed_time_us: Option<u64>,
 }
 
 /// The reason why bytes could not be decoded as a message.
@@ -557,7 +557,7 @@ pub(crate) mod flag {
     pub(crate) const HINT: u8 = 16;
     pub(crate) const SIBLINGS: u8 = 32;
     /// The two highest bits are the code of a value's [`StringEncoding`](gyre_storage::StringEncoding).
-    pub(crate) const FORM_SHIFT: u32 = 6;
+    pub(crate) const ENCODING_SHIFT: u32 = 6;
     /// The value of those two bits that marks an element patch instead of a string encoding.
     pub(crate) const PATCH: u8 = 192;
 }

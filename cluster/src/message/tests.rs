@@ -9,14 +9,14 @@ use proptest::prelude::*;
 
 use super::{CasMode, ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange};
 use crate::level::Level;
-use crate::level::{Consistency, Quorums};
+use crate::level::{Consistency, QuorumMode};
 use crate::node::NodeId;
 use crate::rmw::context::CausalContext;
 use crate::rmw::{Rmw, RmwError, RmwReply};
 use crate::time::MonoMicros;
-use crate::topology::Databases;
+use crate::topology::DatabaseRange;
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Vote};
-use crate::transaction::{Members, TransactionId};
+use crate::transaction::{TransactionId, TransactionMembers};
 
 fn encoded(message: &Message<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -95,8 +95,8 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
     CausalContext { base: version, seen }.encode(&mut context);
     check(match kind {
         0 => {
-            let form = [None, Some(StringEncoding::Text), Some(StringEncoding::Raw)][value.len() % 3];
-            let row = row(Cell::Register, Body::string(value, form), expiry);
+            let encoding = [None, Some(StringEncoding::Text), Some(StringEncoding::Raw)][value.len() % 3];
+            let row = row(Cell::Register, Body::string(value, encoding), expiry);
             Message::Apply { request, row, hints }
         }
         1 => {
@@ -131,15 +131,15 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
                 requested_at,
                 expected_digest: *number,
                 mode,
-                quorums: Quorums::Strict,
+                quorum_mode: QuorumMode::Strict,
                 row,
             }
         }
         7 => Message::DigestReply { request, digest: *number },
         8 => Message::Repair { request, key, record: record.clone() },
         9 => {
-            let quorums = if *choice { Quorums::Strict } else { Quorums::Sloppy };
-            let levels = Levels { read: Consistency::One, write: Consistency::All, quorums };
+            let quorum_mode = if *choice { QuorumMode::Strict } else { QuorumMode::Sloppy };
+            let levels = Levels { read: Consistency::One, write: Consistency::All, quorum_mode };
             Message::Rmw {
                 request,
                 key,
@@ -204,7 +204,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
         21 => Message::ClockRead { request },
         22 => Message::ClockReply { request, clock: Hlc(*number) },
         23 => {
-            let databases = Databases { first: db / 2, last: *db };
+            let databases = DatabaseRange { first: db / 2, last: *db };
             Message::Flush { request, databases, version }
         }
         24 => Message::Flushed { request },
@@ -248,7 +248,8 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
             let (transaction, ballot) = (TransactionId(version), Ballot { round: u32::from(*db), node: *id });
             let decision = if *choice { Decision::Commit } else { Decision::Abort };
             let nodes = vec![NodeId(*id), NodeId(*number)];
-            let members = option.map(|epoch| Members { acceptors: nodes.clone(), nodes, slot: 7, epoch });
+            let members =
+                option.map(|epoch| TransactionMembers { acceptors: nodes.clone(), nodes, slot: 7, epoch });
             let paxos = |step| Message::Paxos { request, transaction, step, members };
             let (voted, vote) = (|reply| Message::Voted { request, reply }, Vote { ballot, decision });
             match number % 12 {
@@ -267,7 +268,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
             }
         }
         _ => {
-            let reading = ClockReading { wall_us: number.wrapping_mul(3), time_us: *option };
+            let reading = ClockReading { wall_us: number.wrapping_mul(3), agreed_time_us: *option };
             Message::Pong { nonce: *number, reading: (*choice).then_some(reading) }
         }
     });
@@ -296,7 +297,7 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0u8..32) {
+    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in 0u8..64) {
         let _ = Message::decode(&bytes);
         let mut bytes = bytes;
         bytes.insert(0, kind);
@@ -320,7 +321,7 @@ fn a_message_with_trailing_bytes_is_malformed() {
 
 #[test]
 fn an_inverted_database_range_is_malformed() {
-    let databases = Databases { first: 2, last: 1 };
+    let databases = DatabaseRange { first: 2, last: 1 };
     let bytes = encoded(&Message::Flush { request: RequestId(1), databases, version: Version::ZERO });
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
 }
@@ -383,7 +384,7 @@ fn the_encoding_of_an_apply_does_not_change() {
 }
 
 #[test]
-fn an_apply_names_between_one_and_eight_hint_targets_or_has_no_flag() {
+fn an_invalid_number_of_hint_targets_is_rejected() {
     let row = Row {
         key: KeyRef::new(0, b"k"),
         cell: Cell::Register,

@@ -5,7 +5,7 @@
 //! ```
 //! Ballots and values are encoded as in the Paxos messages.
 
-use super::message::{AcceptedValue, EpochBallot, PaxosRejection, accepted, put_accepted};
+use super::message::{AcceptedValue, EpochBallot, PaxosRejection, put_accepted, read_accepted};
 use crate::wire::{Malformed, Reader, put_option};
 
 const FORMAT: u8 = 1;
@@ -34,7 +34,7 @@ impl AcceptorState {
         value: Option<&[u8]>,
         validate: &dyn Fn(&[u8]) -> Result<(), String>,
     ) -> Result<Option<AcceptedValue>, PaxosRejection> {
-        self.check(ballot)?;
+        self.check_ballot(ballot)?;
         if let (Some(value), None) = (value, &self.accepted) {
             validate(value).map_err(PaxosRejection::Invalid)?;
         }
@@ -43,14 +43,14 @@ impl AcceptorState {
     }
 
     pub(super) fn accept(&mut self, ballot: EpochBallot, value: Vec<u8>) -> Result<(), PaxosRejection> {
-        self.check(ballot)?;
+        self.check_ballot(ballot)?;
         self.promised = ballot;
         self.accepted = Some((ballot, value));
         Ok(())
     }
 
     /// An equal ballot passes, because messages can be duplicated.
-    fn check(&self, ballot: EpochBallot) -> Result<(), PaxosRejection> {
+    fn check_ballot(&self, ballot: EpochBallot) -> Result<(), PaxosRejection> {
         if ballot < self.promised { Err(PaxosRejection::Promised(self.promised)) } else { Ok(()) }
     }
 
@@ -68,7 +68,7 @@ impl AcceptorState {
             return Err(Malformed);
         }
         let (epoch, promised) = (reader.u64()?, EpochBallot::decode(reader)?);
-        let state = AcceptorState { epoch, promised, accepted: reader.option(accepted)? };
+        let state = AcceptorState { epoch, promised, accepted: reader.option(read_accepted)? };
         reader.end()?;
         Ok(state)
     }

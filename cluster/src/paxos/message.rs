@@ -40,7 +40,7 @@ pub enum PaxosRejection {
     Promised(EpochBallot),
     /// The node's current disk is not the one registered as an acceptor.
     #[error("its current disk is not registered as a Paxos acceptor")]
-    NoVote,
+    NotAVoter,
     /// The proposed value failed the acceptor's validation.
     #[error("{0}")]
     Invalid(String),
@@ -105,7 +105,7 @@ impl PaxosRejection {
                 out.push(1);
                 ballot.encode(out);
             }
-            PaxosRejection::NoVote => out.push(2),
+            PaxosRejection::NotAVoter => out.push(2),
             PaxosRejection::Invalid(reason) => {
                 out.push(3);
                 let truncated =
@@ -118,7 +118,7 @@ impl PaxosRejection {
     fn decode(reader: &mut Reader<'_>) -> Result<PaxosRejection, Malformed> {
         match reader.u8()? {
             1 => EpochBallot::decode(reader).map(PaxosRejection::Promised),
-            2 => Ok(PaxosRejection::NoVote),
+            2 => Ok(PaxosRejection::NotAVoter),
             3 => reader.text(REASON_BYTES_MAX).map(PaxosRejection::Invalid),
             _ => Err(Malformed),
         }
@@ -159,9 +159,9 @@ impl PaxosMessage {
         let reader = &mut Reader::new(bytes);
         let (tag, epoch, ballot) = (reader.u8()?, reader.u64()?, EpochBallot::decode(reader)?);
         let body = match tag {
-            1 => PaxosBody::Prepare(reader.option(value)?),
-            2 => PaxosBody::Promise { disk_id: reader.u64()?, accepted: reader.option(accepted)? },
-            3 => PaxosBody::Accept(value(reader)?),
+            1 => PaxosBody::Prepare(reader.option(read_value)?),
+            2 => PaxosBody::Promise { disk_id: reader.u64()?, accepted: reader.option(read_accepted)? },
+            3 => PaxosBody::Accept(read_value(reader)?),
             4 => PaxosBody::Accepted { disk_id: reader.u64()? },
             5 => PaxosBody::Rejected(PaxosRejection::decode(reader)?),
             6 => PaxosBody::Behind,
@@ -178,7 +178,7 @@ fn put_value(out: &mut Vec<u8>, value: &[u8]) {
     out.extend_from_slice(value);
 }
 
-fn value(reader: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
+fn read_value(reader: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
     let length = usize::try_from(reader.u32()?).map_err(|_| Malformed)?;
     if length > VALUE_BYTES_MAX { Err(Malformed) } else { reader.bytes(length).map(<[u8]>::to_vec) }
 }
@@ -188,6 +188,6 @@ pub(super) fn put_accepted(out: &mut Vec<u8>, (ballot, value): &AcceptedValue) {
     put_value(out, value);
 }
 
-pub(super) fn accepted(reader: &mut Reader<'_>) -> Result<AcceptedValue, Malformed> {
-    Ok((EpochBallot::decode(reader)?, value(reader)?))
+pub(super) fn read_accepted(reader: &mut Reader<'_>) -> Result<AcceptedValue, Malformed> {
+    Ok((EpochBallot::decode(reader)?, read_value(reader)?))
 }

@@ -43,7 +43,7 @@ pub use self::message::{
     AcceptedValue, EpochBallot, PaxosBody, PaxosMessage, PaxosRejection, REASON_BYTES_MAX, VALUE_BYTES_MAX,
 };
 pub use self::proposal::ProposalStatus;
-use self::proposal::{Next, Proposal};
+use self::proposal::{NextAction, Proposal};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
@@ -101,7 +101,7 @@ pub struct Paxos {
     /// Replies waiting for the next save: the latest one for each node.
     pending_responses: BTreeMap<NodeId, PaxosMessage>,
     /// Replies waiting for the save in flight.
-    saving: Option<BTreeMap<NodeId, PaxosMessage>>,
+    responses_awaiting_save: Option<BTreeMap<NodeId, PaxosMessage>>,
     /// The round of the next ballot.
     round: u64,
     proposal: Option<Proposal>,
@@ -117,11 +117,20 @@ impl Paxos {
         me: Voter,
         epoch: u64,
         voters: BTreeSet<Voter>,
-        saved: Option<&[u8]>,
+        saved_state: Option<&[u8]>,
     ) -> Result<Paxos, Malformed> {
-        let acceptor = saved.map(AcceptorState::decode).transpose()?.unwrap_or_default();
-        let (pending_responses, saving, proposal) = (BTreeMap::new(), None, None);
-        let mut paxos = Paxos { me, epoch, voters, acceptor, pending_responses, saving, round: 0, proposal };
+        let acceptor = saved_state.map(AcceptorState::decode).transpose()?.unwrap_or_default();
+        let (pending_responses, responses_awaiting_save, proposal) = (BTreeMap::new(), None, None);
+        let mut paxos = Paxos {
+            me,
+            epoch,
+            voters,
+            acceptor,
+            pending_responses,
+            responses_awaiting_save,
+            round: 0,
+            proposal,
+        };
         paxos.reset_stale_acceptor();
         Ok(paxos)
     }
@@ -193,7 +202,9 @@ impl Paxos {
         }
         let disk_id = self.me.disk_id;
         let response = match body {
-            PaxosBody::Prepare(_) | PaxosBody::Accept(_) if !self.has_vote() => Err(PaxosRejection::NoVote),
+            PaxosBody::Prepare(_) | PaxosBody::Accept(_) if !self.has_vote() => {
+                Err(PaxosRejection::NotAVoter)
+            }
             PaxosBody::Prepare(value) => {
                 let promise = self.acceptor.promise(ballot, value.as_deref(), validate);
                 promise.map(|accepted| PaxosBody::Promise { disk_id, accepted })
@@ -216,8 +227,8 @@ impl Paxos {
 
     /// Reports that the last requested save has finished. `is_durable` is false if it failed or may not
     /// survive a crash.
-    pub fn saved(&mut self, is_durable: bool, effects: &mut Vec<PaxosEffect>) {
-        let responses = self.saving.take().unwrap_or_default();
+    pub fn on_saved(&mut self, is_durable: bool, effects: &mut Vec<PaxosEffect>) {
+        let responses = self.responses_awaiting_save.take().unwrap_or_default();
         for (to, message) in responses.into_iter().filter(|_| is_durable) {
             self.send(to, message, effects);
         }
@@ -246,8 +257,8 @@ impl Paxos {
     }
 
     fn save(&mut self, effects: &mut Vec<PaxosEffect>) {
-        if self.saving.is_none() && !self.pending_responses.is_empty() {
-            self.saving = Some(std::mem::take(&mut self.pending_responses));
+        if self.responses_awaiting_save.is_none() && !self.pending_responses.is_empty() {
+            self.responses_awaiting_save = Some(std::mem::take(&mut self.pending_responses));
             effects.push(PaxosEffect::Save(self.acceptor.encode()));
         }
     }
@@ -267,7 +278,7 @@ impl Paxos {
         let Some(proposal) = &self.proposal else { return };
         let ballot = proposal.ballot;
         let nodes = self.voters.iter().map(|voter| voter.node);
-        let pending: Vec<NodeId> = nodes.filter(|node| !proposal.has_granted(*node)).collect();
+        let pending: Vec<NodeId> = nodes.filter(|node| !proposal.has_acknowledged(*node)).collect();
         for to in pending {
             self.send_body(to, ballot, body.clone(), effects);
         }
@@ -281,10 +292,10 @@ impl Paxos {
         response: PaxosBody,
         effects: &mut Vec<PaxosEffect>,
     ) {
-        if let PaxosBody::Rejected(PaxosRejection::Promised(later)) = &response {
-            self.round = self.round.max(later.round.saturating_add(1));
+        if let PaxosBody::Rejected(PaxosRejection::Promised(higher_ballot)) = &response {
+            self.round = self.round.max(higher_ballot.round.saturating_add(1));
         }
-        let (count, majority) = (self.voters.len(), self.voters.len() / 2 + 1);
+        let (voter_count, majority) = (self.voters.len(), self.voters.len() / 2 + 1);
         let is_voter = |disk_id| self.voters.contains(&Voter { node: from, disk_id });
         let Some(proposal) = self.proposal.as_mut().filter(|proposal| proposal.ballot == ballot) else {
             return;
@@ -294,22 +305,22 @@ impl Paxos {
                 proposal.promised(from, accepted, majority)
             }
             PaxosBody::Accepted { disk_id } if is_voter(disk_id) => proposal.accepted(from, majority),
-            PaxosBody::Rejected(rejection) => proposal.rejected(from, rejection, count, majority),
-            _ => Next::Wait,
+            PaxosBody::Rejected(rejection) => proposal.rejected(from, rejection, voter_count, majority),
+            _ => NextAction::Wait,
         };
         match next {
-            Next::Wait => {}
-            Next::ResendPrepare => self.broadcast(&PaxosBody::Prepare(None), effects),
-            Next::Accept => {
+            NextAction::Wait => {}
+            NextAction::ResendPrepare => self.broadcast(&PaxosBody::Prepare(None), effects),
+            NextAction::Accept => {
                 let value = proposal.value.clone();
                 self.broadcast(&PaxosBody::Accept(value), effects);
             }
-            Next::Decided => {
+            NextAction::Decided => {
                 let value = std::mem::take(&mut proposal.value);
                 self.proposal = None;
                 effects.push(PaxosEffect::Decided { epoch: self.epoch, value });
             }
-            Next::Failed => self.fail(effects),
+            NextAction::Failed => self.fail(effects),
         }
     }
 

@@ -18,7 +18,7 @@ pub struct ProposalStatus {
 
 /// The proposer's next action after a reply.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum NextAction {
     /// Wait for more replies.
     Wait,
     /// The proposer has adopted a previously accepted value: resend the prepare, without validation, to
@@ -41,15 +41,23 @@ pub(super) struct Proposal {
     /// The ballot in which `value` was previously accepted, if it was adopted.
     adopted_ballot: Option<EpochBallot>,
     /// Whether a majority has promised. From then on, `acknowledged` counts acceptances.
-    has_promises: bool,
-    granted: BTreeSet<NodeId>,
+    is_in_phase_two: bool,
+    acknowledged: BTreeSet<NodeId>,
     rejected: BTreeMap<NodeId, PaxosRejection>,
 }
 
 impl Proposal {
     pub(super) fn new(ballot: EpochBallot, value: Vec<u8>, deadline: MonoMicros) -> Proposal {
-        let (granted, rejected) = (BTreeSet::new(), BTreeMap::new());
-        Proposal { ballot, value, deadline, adopted_ballot: None, has_promises: false, granted, rejected }
+        let (acknowledged, rejected) = (BTreeSet::new(), BTreeMap::new());
+        Proposal {
+            ballot,
+            value,
+            deadline,
+            adopted_ballot: None,
+            is_in_phase_two: false,
+            acknowledged,
+            rejected,
+        }
     }
 
     /// Handles a promise from `from`.
@@ -58,11 +66,11 @@ impl Proposal {
         from: NodeId,
         accepted: Option<AcceptedValue>,
         majority: usize,
-    ) -> Next {
-        if self.has_promises {
-            return Next::Wait;
+    ) -> NextAction {
+        if self.is_in_phase_two {
+            return NextAction::Wait;
         }
-        self.granted.insert(from);
+        self.acknowledged.insert(from);
         self.rejected.remove(&from);
         let had_own_value = self.adopted_ballot.is_none();
         if let Some((ballot, value)) = accepted
@@ -71,25 +79,25 @@ impl Proposal {
             (self.adopted_ballot, self.value) = (Some(ballot), value);
         }
         let is_newly_adopted = had_own_value && self.adopted_ballot.is_some();
-        self.has_promises = self.granted.len() >= majority;
-        if self.has_promises || is_newly_adopted {
+        self.is_in_phase_two = self.acknowledged.len() >= majority;
+        if self.is_in_phase_two || is_newly_adopted {
             // Validation failures no longer matter.
             self.rejected.retain(|_, rejection| !matches!(rejection, PaxosRejection::Invalid(_)));
         }
-        if self.has_promises {
-            self.granted.clear();
-            Next::Accept
+        if self.is_in_phase_two {
+            self.acknowledged.clear();
+            NextAction::Accept
         } else if is_newly_adopted {
-            Next::ResendPrepare
+            NextAction::ResendPrepare
         } else {
-            Next::Wait
+            NextAction::Wait
         }
     }
 
     /// Handles an acceptance from `from`.
-    pub(super) fn accepted(&mut self, from: NodeId, majority: usize) -> Next {
-        self.granted.insert(from);
-        if self.granted.len() >= majority { Next::Decided } else { Next::Wait }
+    pub(super) fn accepted(&mut self, from: NodeId, majority: usize) -> NextAction {
+        self.acknowledged.insert(from);
+        if self.acknowledged.len() >= majority { NextAction::Decided } else { NextAction::Wait }
     }
 
     /// Handles a rejection from `from`. `voters` is the number of acceptors.
@@ -99,24 +107,28 @@ impl Proposal {
         rejection: PaxosRejection,
         voters: usize,
         majority: usize,
-    ) -> Next {
-        let is_late = self.has_promises || self.adopted_ballot.is_some();
-        if is_late && matches!(rejection, PaxosRejection::Invalid(_)) {
-            return Next::Wait;
+    ) -> NextAction {
+        let is_validation_obsolete = self.is_in_phase_two || self.adopted_ballot.is_some();
+        if is_validation_obsolete && matches!(rejection, PaxosRejection::Invalid(_)) {
+            return NextAction::Wait;
         }
         self.rejected.insert(from, rejection);
-        if voters.saturating_sub(self.rejected.len()) < majority { Next::Failed } else { Next::Wait }
+        if voters.saturating_sub(self.rejected.len()) < majority {
+            NextAction::Failed
+        } else {
+            NextAction::Wait
+        }
     }
 
     /// Whether `node` has acknowledged the current phase (promised or accepted), and so need not be asked
     /// again.
-    pub(super) fn has_granted(&self, node: NodeId) -> bool {
-        self.granted.contains(&node)
+    pub(super) fn has_acknowledged(&self, node: NodeId) -> bool {
+        self.acknowledged.contains(&node)
     }
 
     pub(super) fn status(&self, voters: &BTreeSet<Voter>) -> ProposalStatus {
         let is_unresponsive =
-            |node: &NodeId| !self.granted.contains(node) && !self.rejected.contains_key(node);
+            |node: &NodeId| !self.acknowledged.contains(node) && !self.rejected.contains_key(node);
         let unresponsive = voters.iter().map(|voter| voter.node).filter(is_unresponsive).collect();
         ProposalStatus { unresponsive, rejected: self.rejected.clone() }
     }

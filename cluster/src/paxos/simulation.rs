@@ -39,7 +39,7 @@ enum SimEvent {
     Start(usize),
     Crash { node: usize, loses_disk: bool },
     Saved { node: usize, incarnation: u64, record: Vec<u8> },
-    Arrive { from: usize, to: usize, bytes: Vec<u8> },
+    Deliver { from: usize, to: usize, bytes: Vec<u8> },
     Topology { to: usize, epoch: u64 },
 }
 
@@ -56,7 +56,7 @@ struct Node {
 
 /// A proposed value, which names the next epoch's acceptors.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Proposed {
+struct ProposedValue {
     number: u64,
     proposer: u64,
     /// Whether the value passes validation on every node.
@@ -65,7 +65,7 @@ struct Proposed {
 }
 
 struct World {
-    random: fastrand::Rng,
+    rng: fastrand::Rng,
     bug: Bug,
     now_ms: u64,
     sequence: u64,
@@ -74,55 +74,57 @@ struct World {
     /// The acceptors of each epoch, starting at 0. The last epoch is undecided.
     voters: Vec<BTreeSet<Voter>>,
     decided: Vec<Vec<u8>>,
-    proposed: BTreeMap<(u64, Vec<u8>), Proposed>,
-    lost: BTreeSet<Voter>,
+    proposed: BTreeMap<(u64, Vec<u8>), ProposedValue>,
+    lost_disks: BTreeSet<Voter>,
     drop_percent: usize,
     delay_ms: usize,
     propose_percent: usize,
     invalid_percent: u64,
     /// The node whose proposal failed last, and why.
-    failed: Option<(usize, ProposalStatus)>,
+    last_failure: Option<(usize, ProposalStatus)>,
     error: Option<String>,
 }
 
 impl World {
     fn new(seed: u64, bug: Bug) -> World {
-        let mut random = fastrand::Rng::with_seed(seed);
-        let count = 1 + random.usize(..7);
-        let ahead = (random.usize(..3) == 0).then(|| random.usize(..count));
-        let node = |at| {
-            let ahead_ms = if ahead == Some(at) { 1 << 40 } else { 0 };
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let count = 1 + rng.usize(..7);
+        let fast_clock_node = (rng.usize(..3) == 0).then(|| rng.usize(..count));
+        let node = |node_index| {
+            let ahead_ms = if fast_clock_node == Some(node_index) { 1 << 40 } else { 0 };
             Node { core: None, incarnation: 0, disk_id: 1, epoch: 0, vote: None, ahead_ms }
         };
         let nodes: Vec<Node> = (0..count).map(node).collect();
-        let first = (0..=random.usize(..count)).map(|at| Voter { node: id(at), disk_id: 1 }).collect();
+        let first_voters = (0..=rng.usize(..count))
+            .map(|node_index| Voter { node: node_id(node_index), disk_id: 1 })
+            .collect();
         let mut world = World {
             bug,
             now_ms: 0,
             sequence: 0,
             queue: BinaryHeap::new(),
             nodes,
-            voters: vec![first],
+            voters: vec![first_voters],
             decided: Vec::new(),
             proposed: BTreeMap::new(),
-            lost: BTreeSet::new(),
-            drop_percent: [0, 5, 30][random.usize(..3)],
-            delay_ms: [3, 20, 150][random.usize(..3)],
-            propose_percent: [2, 10, 40][random.usize(..3)],
-            invalid_percent: [0, 20, 60][random.usize(..3)],
-            failed: None,
+            lost_disks: BTreeSet::new(),
+            drop_percent: [0, 5, 30][rng.usize(..3)],
+            delay_ms: [3, 20, 150][rng.usize(..3)],
+            propose_percent: [2, 10, 40][rng.usize(..3)],
+            invalid_percent: [0, 20, 60][rng.usize(..3)],
+            last_failure: None,
             error: None,
-            random,
+            rng,
         };
-        let crashes = [0, 2, 8][world.random.usize(..3)];
-        for at in 0..count {
-            world.schedule(0, SimEvent::Start(at));
-            world.schedule(at as u64, SimEvent::Tick(at));
+        let crashes = [0, 2, 8][world.rng.usize(..3)];
+        for node_index in 0..count {
+            world.schedule(0, SimEvent::Start(node_index));
+            world.schedule(node_index as u64, SimEvent::Tick(node_index));
             for _ in 0..crashes {
-                let (ms, loses_disk) = (world.random.usize(..400) as u64, world.random.bool());
-                world.schedule(ms, SimEvent::Crash { node: at, loses_disk });
+                let (ms, loses_disk) = (world.rng.usize(..400) as u64, world.rng.bool());
+                world.schedule(ms, SimEvent::Crash { node: node_index, loses_disk });
             }
-            world.schedule(FAULTS_UNTIL_MS, SimEvent::Start(at));
+            world.schedule(FAULTS_UNTIL_MS, SimEvent::Start(node_index));
         }
         world
     }
@@ -130,20 +132,20 @@ impl World {
     /// Runs to the end, or to the first invariant violation.
     fn run(mut self) -> Result<usize, String> {
         let end_ms = FAULTS_UNTIL_MS + 150 + SLICE_MS * SLICES_PER_NODE * self.nodes.len() as u64;
-        let mut decided_in_faults = None;
-        while let Some(Reverse((at, _, event))) = self.queue.pop() {
-            self.now_ms = at;
+        let mut decided_during_faults = None;
+        while let Some(Reverse((at_ms, _, event))) = self.queue.pop() {
+            self.now_ms = at_ms;
             self.handle_event(event);
             if let Some(error) = self.error {
                 return Err(error);
             }
-            if !self.has_faults() {
-                let before = *decided_in_faults.get_or_insert(self.decided.len());
+            if !self.are_faults_enabled() {
+                let before = *decided_during_faults.get_or_insert(self.decided.len());
                 if self.decided.len() > before {
                     return Ok(self.decided.len());
                 }
             }
-            if at > end_ms {
+            if at_ms > end_ms {
                 break;
             }
         }
@@ -151,7 +153,7 @@ impl World {
             (self.decided.len(), self.nodes.iter().map(|node| node.epoch).collect::<Vec<_>>());
         Err(format!(
             "epoch {epoch} is not decided; the nodes know {epochs:?}; the last failure: {:?}",
-            self.failed
+            self.last_failure
         ))
     }
 
@@ -160,64 +162,64 @@ impl World {
         self.queue.push(Reverse((self.now_ms + ms, self.sequence, event)));
     }
 
-    fn has_faults(&self) -> bool {
+    fn are_faults_enabled(&self) -> bool {
         self.now_ms < FAULTS_UNTIL_MS
     }
 
     fn delay(&mut self) -> u64 {
-        let longest = if self.has_faults() { self.delay_ms } else { 3 };
-        1 + self.random.usize(..longest) as u64
+        let delay_ms_max = if self.are_faults_enabled() { self.delay_ms } else { 3 };
+        1 + self.rng.usize(..delay_ms_max) as u64
     }
 
     fn handle_event(&mut self, event: SimEvent) {
         match event {
-            SimEvent::Tick(at) => {
-                self.schedule(TICK_MS, SimEvent::Tick(at));
-                self.tick(at);
+            SimEvent::Tick(node_index) => {
+                self.schedule(TICK_MS, SimEvent::Tick(node_index));
+                self.tick(node_index);
             }
-            SimEvent::Start(at) => self.start(at),
+            SimEvent::Start(node_index) => self.start(node_index),
             SimEvent::Crash { node, loses_disk } => self.crash(node, loses_disk),
-            SimEvent::Saved { node, incarnation, record } => self.saved(node, incarnation, record),
-            SimEvent::Arrive { from, to, bytes } => self.arrive(from, to, &bytes),
+            SimEvent::Saved { node, incarnation, record } => self.complete_save(node, incarnation, record),
+            SimEvent::Deliver { from, to, bytes } => self.deliver(from, to, &bytes),
             SimEvent::Topology { to, epoch } => self.enter_epoch(to, epoch),
         }
     }
 
     /// Completes a save, possibly with a failure, unless the node has crashed since requesting it.
-    fn saved(&mut self, at: usize, incarnation: u64, record: Vec<u8>) {
-        if self.nodes[at].incarnation != incarnation || self.nodes[at].core.is_none() {
+    fn complete_save(&mut self, node_index: usize, incarnation: u64, record: Vec<u8>) {
+        if self.nodes[node_index].incarnation != incarnation || self.nodes[node_index].core.is_none() {
             return;
         }
-        let is_durable = !self.has_faults() || self.random.usize(..50) > 0;
+        let is_durable = !self.are_faults_enabled() || self.rng.usize(..50) > 0;
         if is_durable {
-            self.nodes[at].vote = Some(record);
+            self.nodes[node_index].vote = Some(record);
         }
         if self.bug != Bug::RespondsBeforeSave {
-            self.with_core(at, |core, effects| core.saved(is_durable, effects));
+            self.with_core(node_index, |core, effects| core.on_saved(is_durable, effects));
         }
     }
 
-    fn start(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
+    fn start(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
         if node.core.is_none() {
             node.incarnation += 1;
-            let me = Voter { node: id(at), disk_id: node.disk_id };
+            let me = Voter { node: node_id(node_index), disk_id: node.disk_id };
             let voters = self.voters[usize::try_from(node.epoch).unwrap()].clone();
             node.core = Some(Paxos::start(me, node.epoch, voters, node.vote.as_deref()).unwrap());
         }
     }
 
-    fn crash(&mut self, at: usize, loses_disk: bool) {
-        self.nodes[at].core = None;
-        let pause = self.random.usize(..100) as u64;
-        self.schedule(pause, SimEvent::Start(at));
-        let me = Voter { node: id(at), disk_id: self.nodes[at].disk_id };
+    fn crash(&mut self, node_index: usize, loses_disk: bool) {
+        self.nodes[node_index].core = None;
+        let downtime_ms = self.rng.usize(..100) as u64;
+        self.schedule(downtime_ms, SimEvent::Start(node_index));
+        let me = Voter { node: node_id(node_index), disk_id: self.nodes[node_index].disk_id };
         if loses_disk && self.can_lose(me) {
-            self.lost.insert(me);
+            self.lost_disks.insert(me);
             // The node receives the topology from a random node.
-            let other = self.random.usize(..self.nodes.len());
+            let other = self.rng.usize(..self.nodes.len());
             let epoch = self.nodes[other].epoch;
-            let node = &mut self.nodes[at];
+            let node = &mut self.nodes[node_index];
             (node.vote, node.epoch) = (None, epoch);
             if self.bug != Bug::LostDiskVotes {
                 node.disk_id += 1;
@@ -227,18 +229,19 @@ impl World {
 
     /// Whether losing `lost_disk` leaves an intact majority in every acceptor set that still matters: those
     /// of epochs that some node has yet to learn, and those proposed for the next epoch.
-    fn can_lose(&self, disk_id: Voter) -> bool {
-        let known = self.nodes.iter().map(|node| usize::try_from(node.epoch).unwrap()).min().unwrap();
-        let open = self.decided.len() as u64;
-        let next = self.proposed.range((open, Vec::new())..).map(|(_, proposed)| &proposed.voters);
-        next.chain(&self.voters[known..]).all(|voters| {
-            let left = voters.iter().filter(|voter| **voter != disk_id && !self.lost.contains(voter));
-            left.count() > voters.len() / 2
+    fn can_lose(&self, lost_disk: Voter) -> bool {
+        let oldest_epoch = self.nodes.iter().map(|node| usize::try_from(node.epoch).unwrap()).min().unwrap();
+        let undecided_epoch = self.decided.len() as u64;
+        let next = self.proposed.range((undecided_epoch, Vec::new())..).map(|(_, proposed)| &proposed.voters);
+        next.chain(&self.voters[oldest_epoch..]).all(|voters| {
+            let intact =
+                voters.iter().filter(|voter| **voter != lost_disk && !self.lost_disks.contains(voter));
+            intact.count() > voters.len() / 2
         })
     }
 
-    fn enter_epoch(&mut self, at: usize, epoch: u64) {
-        let node = &mut self.nodes[at];
+    fn enter_epoch(&mut self, node_index: usize, epoch: u64) {
+        let node = &mut self.nodes[node_index];
         if let Some(core) = &mut node.core
             && epoch > node.epoch
         {
@@ -247,51 +250,54 @@ impl World {
         }
     }
 
-    fn tick(&mut self, at: usize) {
+    fn tick(&mut self, node_index: usize) {
         let now = MonoMicros(0).plus_millis(self.now_ms);
-        self.with_core(at, |core, effects| core.tick(now, effects));
+        self.with_core(node_index, |core, effects| core.tick(now, effects));
         let count = self.nodes.len();
-        let may_propose = if self.has_faults() {
-            self.random.usize(..100) < self.propose_percent
+        let may_propose = if self.are_faults_enabled() {
+            self.rng.usize(..100) < self.propose_percent
         } else {
             let proposer = usize::try_from(self.now_ms / SLICE_MS).unwrap() % count;
-            let is_idle = self.nodes[at].core.as_ref().is_some_and(|core| core.status().is_none());
-            proposer == at && is_idle && self.now_ms % SLICE_MS < TICK_MS
+            let is_idle = self.nodes[node_index].core.as_ref().is_some_and(|core| core.status().is_none());
+            proposer == node_index && is_idle && self.now_ms % SLICE_MS < TICK_MS
         };
-        if may_propose && self.nodes[at].core.is_some() {
-            self.propose(at, now);
+        if may_propose && self.nodes[node_index].core.is_some() {
+            self.propose(node_index, now);
         }
-        if !self.has_faults() || self.random.usize(..10) == 0 {
-            let (to, epoch) = (self.random.usize(..count), self.nodes[at].epoch);
+        if !self.are_faults_enabled() || self.rng.usize(..10) == 0 {
+            let (to, epoch) = (self.rng.usize(..count), self.nodes[node_index].epoch);
             self.send_topology(to, epoch);
         }
     }
 
-    fn propose(&mut self, at: usize, now: MonoMicros) {
+    fn propose(&mut self, node_index: usize, now: MonoMicros) {
         self.sequence += 1;
-        let (number, is_always_valid, epoch) = (self.sequence, !self.has_faults(), self.nodes[at].epoch);
+        let (number, is_always_valid, epoch) =
+            (self.sequence, !self.are_faults_enabled(), self.nodes[node_index].epoch);
         let voters: Vec<Voter> = (0..self.nodes.len())
-            .map(|at| Voter { node: id(at), disk_id: self.nodes[at].disk_id })
-            .filter(|voter| !self.lost.contains(voter))
+            .map(|node_index| Voter { node: node_id(node_index), disk_id: self.nodes[node_index].disk_id })
+            .filter(|voter| !self.lost_disks.contains(voter))
             .collect();
         if voters.is_empty() {
             return;
         }
-        let size = 1 + self.random.usize(..voters.len());
-        let voters = self.random.choose_multiple(voters, size).into_iter().collect();
+        let size = 1 + self.rng.usize(..voters.len());
+        let voters = self.rng.choose_multiple(voters, size).into_iter().collect();
         let value = number.to_le_bytes().to_vec();
-        self.proposed
-            .insert((epoch, value.clone()), Proposed { number, proposer: id(at).0, is_always_valid, voters });
+        self.proposed.insert(
+            (epoch, value.clone()),
+            ProposedValue { number, proposer: node_id(node_index).0, is_always_valid, voters },
+        );
         // A sequence number in the low bits makes each timestamp unique.
-        let stamp = Hlc(((self.now_ms + self.nodes[at].ahead_ms) << 16) + (number & 0xffff));
+        let stamp = Hlc(((self.now_ms + self.nodes[node_index].ahead_ms) << 16) + (number & 0xffff));
         let timeout_ms =
-            if self.has_faults() { 10 + self.random.usize(..200) as u64 } else { SLICE_MS - TICK_MS };
-        self.with_core(at, |core, effects| {
+            if self.are_faults_enabled() { 10 + self.rng.usize(..200) as u64 } else { SLICE_MS - TICK_MS };
+        self.with_core(node_index, |core, effects| {
             core.propose(stamp, now.plus_millis(timeout_ms), value, effects).unwrap();
         });
     }
 
-    fn arrive(&mut self, from: usize, to: usize, bytes: &[u8]) {
+    fn deliver(&mut self, from: usize, to: usize, bytes: &[u8]) {
         let mut message = PaxosMessage::decode(bytes).expect("an encoded message decodes");
         if let (Bug::IgnoresAccepted, PaxosBody::Promise { accepted, .. }) = (self.bug, &mut message.body) {
             *accepted = None;
@@ -299,73 +305,75 @@ impl World {
         let (proposed, invalid_percent, epoch) =
             (std::mem::take(&mut self.proposed), self.invalid_percent, message.epoch);
         let validate = |value: &[u8]| {
-            let is_valid = proposed[&(epoch, value.to_vec())].is_valid_on(id(to), invalid_percent);
+            let is_valid = proposed[&(epoch, value.to_vec())].is_valid_on(node_id(to), invalid_percent);
             if is_valid { Ok(()) } else { Err("validation failed".to_string()) }
         };
         let mut effects = Vec::new();
         if let Some(core) = &mut self.nodes[to].core {
-            core.receive(id(from), message, &validate, &mut effects);
+            core.receive(node_id(from), message, &validate, &mut effects);
         }
         self.proposed = proposed;
         self.perform(to, effects);
     }
 
-    fn with_core(&mut self, at: usize, call: impl FnOnce(&mut Paxos, &mut Vec<PaxosEffect>)) {
+    fn with_core(&mut self, node_index: usize, call: impl FnOnce(&mut Paxos, &mut Vec<PaxosEffect>)) {
         let mut effects = Vec::new();
-        if let Some(core) = &mut self.nodes[at].core {
+        if let Some(core) = &mut self.nodes[node_index].core {
             call(core, &mut effects);
         }
-        self.perform(at, effects);
+        self.perform(node_index, effects);
     }
 
-    fn perform(&mut self, at: usize, effects: Vec<PaxosEffect>) {
+    fn perform(&mut self, node_index: usize, effects: Vec<PaxosEffect>) {
         for effect in effects {
             match effect {
                 PaxosEffect::Save(record) => {
-                    let (delay, incarnation) = (self.delay(), self.nodes[at].incarnation);
-                    self.schedule(delay, SimEvent::Saved { node: at, incarnation, record });
+                    let (delay, incarnation) = (self.delay(), self.nodes[node_index].incarnation);
+                    self.schedule(delay, SimEvent::Saved { node: node_index, incarnation, record });
                     if self.bug == Bug::RespondsBeforeSave {
-                        self.with_core(at, |core, effects| core.saved(true, effects));
+                        self.with_core(node_index, |core, effects| core.on_saved(true, effects));
                     }
                 }
                 PaxosEffect::Send { to, message } => {
-                    assert_ne!(to, id(at), "a node must not send to itself");
-                    self.send(at, to, &message);
+                    assert_ne!(to, node_id(node_index), "a node must not send to itself");
+                    self.send(node_index, to, &message);
                 }
-                PaxosEffect::SendTopology(node) => self.send_topology(index(node), self.nodes[at].epoch),
+                PaxosEffect::SendTopology(node) => {
+                    self.send_topology(index_of(node), self.nodes[node_index].epoch);
+                }
                 PaxosEffect::Decided { epoch, value } => {
                     self.decide(epoch, value);
-                    if !self.has_faults() || self.random.usize(..10) < 9 {
-                        self.enter_epoch(at, epoch + 1);
+                    if !self.are_faults_enabled() || self.rng.usize(..10) < 9 {
+                        self.enter_epoch(node_index, epoch + 1);
                     }
                 }
-                PaxosEffect::Failed(status) => self.failed = Some((at, status)),
+                PaxosEffect::Failed(status) => self.last_failure = Some((node_index, status)),
             }
         }
     }
 
     fn send(&mut self, from: usize, to: NodeId, message: &PaxosMessage) {
-        if self.has_faults() && self.random.usize(..100) < self.drop_percent {
+        if self.are_faults_enabled() && self.rng.usize(..100) < self.drop_percent {
             return;
         }
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
-        for _ in 0..=usize::from(self.random.usize(..20) == 0) {
+        for _ in 0..=usize::from(self.rng.usize(..20) == 0) {
             let delay = self.delay();
-            self.schedule(delay, SimEvent::Arrive { from, to: index(to), bytes: bytes.clone() });
+            self.schedule(delay, SimEvent::Deliver { from, to: index_of(to), bytes: bytes.clone() });
         }
     }
 
     fn send_topology(&mut self, to: usize, epoch: u64) {
-        if !self.has_faults() || self.random.usize(..100) >= self.drop_percent {
+        if !self.are_faults_enabled() || self.rng.usize(..100) >= self.drop_percent {
             let delay = self.delay();
             self.schedule(delay, SimEvent::Topology { to, epoch });
         }
     }
 
     fn decide(&mut self, epoch: u64, value: Vec<u8>) {
-        let at = usize::try_from(epoch).unwrap();
-        if let Some(decided) = self.decided.get(at) {
+        let epoch_index = usize::try_from(epoch).unwrap();
+        if let Some(decided) = self.decided.get(epoch_index) {
             if *decided != value {
                 self.error = Some(format!("epoch {epoch} has two values"));
             }
@@ -375,9 +383,10 @@ impl World {
             self.error = Some(format!("the value of epoch {epoch} was never proposed"));
             return;
         };
-        let validators =
-            self.voters[at].iter().filter(|voter| proposed.is_valid_on(voter.node, self.invalid_percent));
-        if validators.count() <= self.voters[at].len() / 2 {
+        let validators = self.voters[epoch_index]
+            .iter()
+            .filter(|voter| proposed.is_valid_on(voter.node, self.invalid_percent));
+        if validators.count() <= self.voters[epoch_index].len() / 2 {
             self.error = Some(format!("no majority validated the value of epoch {epoch}"));
         }
         self.voters.push(proposed.voters.clone());
@@ -385,7 +394,7 @@ impl World {
     }
 }
 
-impl Proposed {
+impl ProposedValue {
     fn is_valid_on(&self, node: NodeId, invalid_percent: u64) -> bool {
         self.is_always_valid
             || self.proposer == node.0
@@ -393,23 +402,23 @@ impl Proposed {
     }
 }
 
-fn id(at: usize) -> NodeId {
-    NodeId(at as u64 + 1)
+fn node_id(node_index: usize) -> NodeId {
+    NodeId(node_index as u64 + 1)
 }
 
-fn index(node: NodeId) -> usize {
+fn index_of(node: NodeId) -> usize {
     usize::try_from(node.0 - 1).unwrap()
 }
 
-fn setting(name: &str, default: u64) -> u64 {
+fn env_or(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
 #[test]
 fn each_epoch_has_one_value_and_progress_resumes_after_faults() {
-    let first = setting("GYRE_PAXOS_SEED", 0);
+    let first_seed = env_or("GYRE_PAXOS_SEED", 0);
     let mut epochs = 0;
-    for seed in first..first + setting("GYRE_PAXOS_WORLDS", WORLDS) {
+    for seed in first_seed..first_seed + env_or("GYRE_PAXOS_WORLDS", WORLDS) {
         match World::new(seed, Bug::None).run() {
             Ok(decided) => epochs += decided,
             Err(error) => panic!("failed with GYRE_PAXOS_SEED={seed}: {error}"),

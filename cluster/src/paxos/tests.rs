@@ -40,16 +40,16 @@ impl Cluster {
         self.node(node).propose(Hlc(clock), DEADLINE, value.into(), &mut effects).unwrap();
         let mut outcome = Vec::new();
         let mut pending: VecDeque<_> = effects.into_iter().map(|effect| (node, effect)).collect();
-        while let Some((at, effect)) = pending.pop_front() {
-            let (mut effects, mut receiver) = (Vec::new(), at);
+        while let Some((sender, effect)) = pending.pop_front() {
+            let (mut effects, mut receiver) = (Vec::new(), sender);
             match effect {
-                PaxosEffect::Save(_) => self.node(at).saved(true, &mut effects),
+                PaxosEffect::Save(_) => self.node(sender).on_saved(true, &mut effects),
                 PaxosEffect::Send { to, message } if !self.unresponsive.contains(&to) => {
                     receiver = to.0;
                     let is_rejecting = self.rejecting.contains(&to);
                     let validate =
                         |_: &[u8]| if is_rejecting { Err("the node is alive".into()) } else { Ok(()) };
-                    self.node(receiver).receive(NodeId(at), message, &validate, &mut effects);
+                    self.node(receiver).receive(NodeId(sender), message, &validate, &mut effects);
                 }
                 PaxosEffect::Send { .. } => {}
                 other => outcome.push(other),
@@ -67,77 +67,77 @@ fn decided(value: &str) -> Vec<PaxosEffect> {
 #[test]
 fn a_majority_decides_even_if_it_is_a_single_voter() {
     assert_eq!(Cluster::new(1).propose(1, 10, "a"), decided("a"));
-    let mut three = Cluster::new(3);
-    three.unresponsive.insert(NodeId(3));
-    assert_eq!(three.propose(1, 10, "a"), decided("a"));
-    three.unresponsive.insert(NodeId(2));
-    assert_eq!(three.propose(1, 11, "b"), []);
+    let mut cluster = Cluster::new(3);
+    cluster.unresponsive.insert(NodeId(3));
+    assert_eq!(cluster.propose(1, 10, "a"), decided("a"));
+    cluster.unresponsive.insert(NodeId(2));
+    assert_eq!(cluster.propose(1, 11, "b"), []);
     let status = ProposalStatus { unresponsive: [NodeId(2), NodeId(3)].into(), rejected: BTreeMap::new() };
-    assert_eq!(three.node(1).status(), Some(status.clone()));
+    assert_eq!(cluster.node(1).status(), Some(status.clone()));
     let mut effects = Vec::new();
-    three.node(1).tick(MonoMicros(999), &mut effects);
+    cluster.node(1).tick(MonoMicros(999), &mut effects);
     assert_eq!(effects, []);
-    three.node(1).tick(DEADLINE, &mut effects);
+    cluster.node(1).tick(DEADLINE, &mut effects);
     assert_eq!(effects, [PaxosEffect::Failed(status)]);
 }
 
 #[test]
 fn a_decided_value_is_adopted_even_if_it_now_fails_validation() {
-    let mut three = Cluster::new(3);
-    three.unresponsive.insert(NodeId(3));
-    assert_eq!(three.propose(1, 10, "a"), decided("a"));
-    three.unresponsive = [NodeId(1)].into();
-    three.rejecting = [NodeId(2), NodeId(3)].into();
-    assert_eq!(three.propose(2, 11, "b"), decided("a"));
-    assert_eq!(three.propose(3, 12, "c"), decided("a"));
+    let mut cluster = Cluster::new(3);
+    cluster.unresponsive.insert(NodeId(3));
+    assert_eq!(cluster.propose(1, 10, "a"), decided("a"));
+    cluster.unresponsive = [NodeId(1)].into();
+    cluster.rejecting = [NodeId(2), NodeId(3)].into();
+    assert_eq!(cluster.propose(2, 11, "b"), decided("a"));
+    assert_eq!(cluster.propose(3, 12, "c"), decided("a"));
 }
 
 #[test]
 fn a_proposal_that_a_majority_finds_invalid_fails_with_their_reasons() {
-    let mut three = Cluster::new(3);
-    three.rejecting = [NodeId(2)].into();
-    assert_eq!(three.propose(1, 10, "a"), decided("a"), "a minority cannot block a proposal");
-    let mut three = Cluster::new(3);
-    three.rejecting = [NodeId(2), NodeId(3)].into();
-    let outcome = three.propose(1, 10, "a");
+    let mut cluster = Cluster::new(3);
+    cluster.rejecting = [NodeId(2)].into();
+    assert_eq!(cluster.propose(1, 10, "a"), decided("a"), "a minority cannot block a proposal");
+    let mut cluster = Cluster::new(3);
+    cluster.rejecting = [NodeId(2), NodeId(3)].into();
+    let outcome = cluster.propose(1, 10, "a");
     let [PaxosEffect::Failed(status)] = outcome.as_slice() else { panic!("{outcome:?}") };
     assert_eq!(status.rejected[&NodeId(3)], PaxosRejection::Invalid("the node is alive".into()));
 }
 
 #[test]
 fn a_ballot_from_a_fast_clock_is_outbid_on_retry() {
-    let mut three = Cluster::new(3);
+    let mut cluster = Cluster::new(3);
     let ahead = ballot(0, u64::MAX, 1);
-    for node in &mut three.nodes {
+    for node in &mut cluster.nodes {
         assert_eq!(node.acceptor.promise(ahead, None, &|_| Ok(())), Ok(None));
     }
-    assert!(matches!(three.propose(2, 10, "b").as_slice(), [PaxosEffect::Failed(_)]));
-    assert_eq!(three.propose(2, 11, "b"), decided("b"));
+    assert!(matches!(cluster.propose(2, 10, "b").as_slice(), [PaxosEffect::Failed(_)]));
+    assert_eq!(cluster.propose(2, 11, "b"), decided("b"));
 }
 
 #[test]
 fn a_node_that_lost_its_disk_may_propose_but_has_no_vote() {
-    let mut three = Cluster::new(3);
-    let returned = Voter { node: NodeId(3), disk_id: 2 };
-    three.nodes[2] = Paxos::start(returned, 7, voters(3), None).unwrap();
-    three.unresponsive = [NodeId(2)].into();
-    assert_eq!(three.propose(1, 10, "a"), []);
-    assert_eq!(three.node(1).status().unwrap().rejected, [(NodeId(3), PaxosRejection::NoVote)].into());
-    three.unresponsive.clear();
-    assert_eq!(three.propose(3, 11, "b"), decided("b"));
+    let mut cluster = Cluster::new(3);
+    let new_disk = Voter { node: NodeId(3), disk_id: 2 };
+    cluster.nodes[2] = Paxos::start(new_disk, 7, voters(3), None).unwrap();
+    cluster.unresponsive = [NodeId(2)].into();
+    assert_eq!(cluster.propose(1, 10, "a"), []);
+    assert_eq!(cluster.node(1).status().unwrap().rejected, [(NodeId(3), PaxosRejection::NotAVoter)].into());
+    cluster.unresponsive.clear();
+    assert_eq!(cluster.propose(3, 11, "b"), decided("b"));
 
     // A proposer also ignores promises made under the new disk ID.
-    let mut one = Paxos::start(Voter { node: NodeId(1), disk_id: 1 }, 7, voters(3), None).unwrap();
+    let mut proposer = Paxos::start(Voter { node: NodeId(1), disk_id: 1 }, 7, voters(3), None).unwrap();
     let mut effects = Vec::new();
-    one.propose(Hlc(5), DEADLINE, b"c".to_vec(), &mut effects).unwrap();
-    one.saved(true, &mut effects);
+    proposer.propose(Hlc(5), DEADLINE, b"c".to_vec(), &mut effects).unwrap();
+    proposer.on_saved(true, &mut effects);
     effects.clear();
-    for (disk_id, accepts) in [(2, 0), (1, 2)] {
+    for (disk_id, expected_accepts) in [(2, 0), (1, 2)] {
         let body = PaxosBody::Promise { disk_id, accepted: None };
         let promise = PaxosMessage { epoch: 7, ballot: ballot(0, 5, 1), body };
-        one.receive(NodeId(3), promise, &|_| Ok(()), &mut effects);
+        proposer.receive(NodeId(3), promise, &|_| Ok(()), &mut effects);
         let sent = effects.iter().filter(|effect| matches!(effect, PaxosEffect::Send { .. })).count();
-        assert_eq!(sent, accepts, "disk {disk_id}");
+        assert_eq!(sent, expected_accepts, "disk {disk_id}");
     }
 }
 
@@ -153,14 +153,14 @@ fn a_promise_is_persisted_before_it_is_sent_and_survives_a_restart() {
     voter.receive(NodeId(3), prepare(30, 3), &|_| Ok(()), &mut effects);
     assert!(matches!(effects.as_slice(), [PaxosEffect::Save(_)]), "one save at a time: {effects:?}");
     effects.clear();
-    voter.saved(false, &mut effects);
+    voter.on_saved(false, &mut effects);
     let [PaxosEffect::Save(record)] = effects.as_slice() else {
         panic!("a failed save must not release replies")
     };
     let mut restarted = Paxos::start(me, 7, voters(3), Some(record)).unwrap();
     let record = record.clone();
     effects.clear();
-    voter.saved(true, &mut effects);
+    voter.on_saved(true, &mut effects);
     assert!(matches!(effects.as_slice(), [PaxosEffect::Send { to: NodeId(3), .. }]), "{effects:?}");
 
     effects.clear();
@@ -175,15 +175,15 @@ fn a_promise_is_persisted_before_it_is_sent_and_survives_a_restart() {
 
 #[test]
 fn a_lagging_node_is_sent_the_topology() {
-    let mut three = Cluster::new(3);
-    three.node(1).enter_epoch(8, voters(3));
-    three.node(1).enter_epoch(7, voters(1));
+    let mut cluster = Cluster::new(3);
+    cluster.node(1).enter_epoch(8, voters(3));
+    cluster.node(1).enter_epoch(7, voters(1));
     assert_eq!(
-        three.propose(2, 10, "a"),
+        cluster.propose(2, 10, "a"),
         [vec![PaxosEffect::SendTopology(NodeId(2)); 2], decided("a")].concat()
     );
     assert_eq!(
-        three.propose(1, 11, "b"),
+        cluster.propose(1, 11, "b"),
         [PaxosEffect::SendTopology(NodeId(2)), PaxosEffect::SendTopology(NodeId(3))]
     );
 }
@@ -191,18 +191,18 @@ fn a_lagging_node_is_sent_the_topology() {
 #[test]
 fn messages_round_trip_and_truncated_or_padded_input_is_rejected() {
     let (ballot, value, disk_id) = (ballot(3, 4, 5), vec![7; 9], 6);
-    let contents = [
+    let bodies = [
         PaxosBody::Prepare(None),
         PaxosBody::Prepare(Some(value.clone())),
         PaxosBody::Promise { disk_id, accepted: Some((ballot, value.clone())) },
         PaxosBody::Accept(value),
         PaxosBody::Accepted { disk_id },
         PaxosBody::Rejected(PaxosRejection::Promised(ballot)),
-        PaxosBody::Rejected(PaxosRejection::NoVote),
+        PaxosBody::Rejected(PaxosRejection::NotAVoter),
         PaxosBody::Rejected(PaxosRejection::Invalid("é".repeat(REASON_BYTES_MAX / 2))),
         PaxosBody::Behind,
     ];
-    for body in contents {
+    for body in bodies {
         let message = PaxosMessage { epoch: 7, ballot, body };
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
@@ -215,9 +215,9 @@ fn messages_round_trip_and_truncated_or_padded_input_is_rejected() {
 
 #[test]
 fn oversized_values_are_rejected_and_oversized_reasons_truncated() {
-    let mut one = Cluster::new(1);
+    let mut single = Cluster::new(1);
     let long = vec![0; VALUE_BYTES_MAX + 1];
-    let result = one.node(1).propose(Hlc(1), DEADLINE, long.clone(), &mut Vec::new());
+    let result = single.node(1).propose(Hlc(1), DEADLINE, long.clone(), &mut Vec::new());
     assert_eq!(result, Err(ValueTooLong(VALUE_BYTES_MAX + 1)));
     let read_back = |body| {
         let mut bytes = Vec::new();

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gyre_collections::glob;
 
 use super::{ByKind, ChannelName, SubscriberGroup, SubscriptionKind, SubscriptionLimitError};
-use crate::tracking::TrackingClientId;
+use crate::tracking::ClientId;
 
 /// Limit on the accounted size of all subscriptions of a node.
 const BYTES_MAX: usize = 256 << 20;
@@ -14,15 +14,15 @@ const SUBSCRIPTION_BYTES: usize = 128;
 
 #[derive(Default)]
 pub(super) struct LocalSubscriptions {
-    subscribers_by_name: ByKind<BTreeMap<ChannelName, BTreeSet<TrackingClientId>>>,
-    names: BTreeMap<TrackingClientId, ByKind<BTreeSet<ChannelName>>>,
+    subscribers_by_name: ByKind<BTreeMap<ChannelName, BTreeSet<ClientId>>>,
+    names: BTreeMap<ClientId, ByKind<BTreeSet<ChannelName>>>,
     bytes: usize,
 }
 
 impl LocalSubscriptions {
     pub(super) fn subscribe(
         &mut self,
-        subscriber: TrackingClientId,
+        subscriber: ClientId,
         kind: SubscriptionKind,
         name: &[u8],
     ) -> Result<bool, SubscriptionLimitError> {
@@ -42,12 +42,7 @@ impl LocalSubscriptions {
         Ok(true)
     }
 
-    pub(super) fn unsubscribe(
-        &mut self,
-        subscriber: TrackingClientId,
-        kind: SubscriptionKind,
-        name: &[u8],
-    ) -> bool {
+    pub(super) fn unsubscribe(&mut self, subscriber: ClientId, kind: SubscriptionKind, name: &[u8]) -> bool {
         let by_name = self.subscribers_by_name.get_mut(kind);
         let Some(subscribers) = by_name.get_mut(name) else { return false };
         if !subscribers.remove(&subscriber) {
@@ -66,7 +61,7 @@ impl LocalSubscriptions {
         true
     }
 
-    pub(super) fn names_of(&self, subscriber: TrackingClientId, kind: SubscriptionKind) -> Vec<ChannelName> {
+    pub(super) fn subscriptions_of(&self, subscriber: ClientId, kind: SubscriptionKind) -> Vec<ChannelName> {
         self.names.get(&subscriber).map(|names| names.get(kind).iter().cloned().collect()).unwrap_or_default()
     }
 
@@ -85,7 +80,7 @@ impl LocalSubscriptions {
     }
 
     pub(super) fn subscribers_by_name(&self, kind: SubscriptionKind, channel: &[u8]) -> Vec<SubscriberGroup> {
-        let group = |pattern, subscribers: &BTreeSet<TrackingClientId>| SubscriberGroup {
+        let group = |pattern, subscribers: &BTreeSet<ClientId>| SubscriberGroup {
             pattern,
             subscribers: subscribers.iter().copied().collect(),
         };
@@ -102,10 +97,7 @@ impl LocalSubscriptions {
     }
 
     /// Visits each name with its subscribers.
-    pub(super) fn for_each(
-        &self,
-        mut visit: impl FnMut(SubscriptionKind, &[u8], &BTreeSet<TrackingClientId>),
-    ) {
+    pub(super) fn for_each(&self, mut visit: impl FnMut(SubscriptionKind, &[u8], &BTreeSet<ClientId>)) {
         for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
             self.subscribers_by_name
                 .get(kind)
@@ -121,7 +113,7 @@ mod tests {
 
     #[test]
     fn subscription_memory_is_limited_and_freed_on_unsubscribe() {
-        let (mut local, subscriber) = (LocalSubscriptions::default(), TrackingClientId(1));
+        let (mut local, subscriber) = (LocalSubscriptions::default(), ClientId(1));
         let long = vec![b'x'; BYTES_MAX / 2];
         assert_eq!(local.subscribe(subscriber, SubscriptionKind::Channel, &long), Ok(true));
         assert_eq!(
@@ -130,13 +122,13 @@ mod tests {
             "already subscribed"
         );
         assert_eq!(
-            local.subscribe(TrackingClientId(2), SubscriptionKind::Pattern, &long),
+            local.subscribe(ClientId(2), SubscriptionKind::Pattern, &long),
             Err(SubscriptionLimitError)
         );
-        assert_eq!(local.names_of(TrackingClientId(2), SubscriptionKind::Pattern), []);
+        assert_eq!(local.subscriptions_of(ClientId(2), SubscriptionKind::Pattern), []);
         assert!(local.unsubscribe(subscriber, SubscriptionKind::Channel, &long));
-        assert_eq!(local.subscribe(TrackingClientId(2), SubscriptionKind::Pattern, &long), Ok(true));
-        assert!(local.unsubscribe(TrackingClientId(2), SubscriptionKind::Pattern, &long));
+        assert_eq!(local.subscribe(ClientId(2), SubscriptionKind::Pattern, &long), Ok(true));
+        assert!(local.unsubscribe(ClientId(2), SubscriptionKind::Pattern, &long));
         assert_eq!((local.bytes, local.names.len(), local.counts()), (0, 0, ByKind::default()));
     }
 
@@ -150,20 +142,20 @@ mod tests {
             (1, SubscriptionKind::Pattern, "x*"),
             (3, SubscriptionKind::Shard, "news"),
         ] {
-            local.subscribe(TrackingClientId(subscriber), kind, name.as_bytes()).unwrap();
+            local.subscribe(ClientId(subscriber), kind, name.as_bytes()).unwrap();
         }
-        let subscribers = |kind| -> Vec<(Option<ChannelName>, Vec<TrackingClientId>)> {
+        let subscribers = |kind| -> Vec<(Option<ChannelName>, Vec<ClientId>)> {
             local
                 .subscribers_by_name(kind, b"news")
                 .into_iter()
-                .map(|one| (one.pattern, one.subscribers))
+                .map(|group| (group.pattern, group.subscribers))
                 .collect()
         };
-        let by_pattern = (Some(ChannelName::from(&b"n*"[..])), vec![TrackingClientId(1)]);
+        let by_pattern = (Some(ChannelName::from(&b"n*"[..])), vec![ClientId(1)]);
         assert_eq!(
             subscribers(SubscriptionKind::Channel),
-            [(None, vec![TrackingClientId(1), TrackingClientId(2)]), by_pattern]
+            [(None, vec![ClientId(1), ClientId(2)]), by_pattern]
         );
-        assert_eq!(subscribers(SubscriptionKind::Shard), [(None, vec![TrackingClientId(3)])]);
+        assert_eq!(subscribers(SubscriptionKind::Shard), [(None, vec![ClientId(3)])]);
     }
 }

@@ -107,12 +107,12 @@ impl<'a> PubSubMessage<'a> {
             code::PUBLISH | code::DELIVER | code::COUNT | code::NAMES => {
                 let kind = kind_of(reader.u8()?)?;
                 let channel = read_bytes(&mut reader)?;
-                let last = reader.rest();
+                let tail = reader.rest();
                 match code {
-                    code::PUBLISH => PubSubMessage::Publish { kind, channel, payload: last },
-                    code::DELIVER => PubSubMessage::Deliver { kind, channel, payload: last },
-                    code::COUNT => PubSubMessage::Count { kind, name: last },
-                    _ => PubSubMessage::Names { kind, pattern: last },
+                    code::PUBLISH => PubSubMessage::Publish { kind, channel, payload: tail },
+                    code::DELIVER => PubSubMessage::Deliver { kind, channel, payload: tail },
+                    code::COUNT => PubSubMessage::Count { kind, name: tail },
+                    _ => PubSubMessage::Names { kind, pattern: tail },
                 }
             }
             _ => return Err(Malformed),
@@ -156,12 +156,12 @@ impl PubSubResponse {
     }
 }
 
-fn put_request(out: &mut Vec<u8>, code: u8, kind: SubscriptionKind, channel: &[u8], last: &[u8]) {
-    out.reserve(2 + varint::length(channel.len() as u64) + channel.len() + last.len());
+fn put_request(out: &mut Vec<u8>, code: u8, kind: SubscriptionKind, channel: &[u8], tail: &[u8]) {
+    out.reserve(2 + varint::length(channel.len() as u64) + channel.len() + tail.len());
     out.extend([code, kind as u8]);
     put_varint(out, channel.len() as u64);
     out.extend_from_slice(channel);
-    out.extend_from_slice(last);
+    out.extend_from_slice(tail);
 }
 
 fn kind_of(code: u8) -> Result<SubscriptionKind, Malformed> {

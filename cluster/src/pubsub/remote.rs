@@ -26,7 +26,7 @@ struct Announcements {
     from: NodeId,
     topics: BTreeSet<Topic>,
     /// Set by a completed resync: its ring epoch, the sending worker, and the sender's number of workers.
-    complete: Option<(u64, u16, u16)>,
+    completed_resync: Option<(u64, u16, u16)>,
 }
 
 impl RemoteSubscriptions {
@@ -44,14 +44,14 @@ impl RemoteSubscriptions {
                 }
             }
             PubSubMessage::ResyncEnd { epoch, worker, workers } => {
-                self.announcements(source, from).complete = Some((*epoch, *worker, *workers));
+                self.announcements(source, from).completed_resync = Some((*epoch, *worker, *workers));
             }
             _ => {}
         }
     }
 
     fn announcements(&mut self, source: AnnouncementSource, from: NodeId) -> &mut Announcements {
-        let empty = || Announcements { from, topics: BTreeSet::new(), complete: None };
+        let empty = || Announcements { from, topics: BTreeSet::new(), completed_resync: None };
         self.sources.entry(source).or_insert_with(empty)
     }
 
@@ -65,22 +65,22 @@ impl RemoteSubscriptions {
 
     /// Recomputes the nodes that have not completed a resync for the epoch of `route`.
     pub(super) fn update_unsynced(&mut self, route: &PubSubRoute) {
-        let mut complete = BTreeMap::<NodeId, (BTreeSet<u16>, u16)>::new();
+        let mut resyncs = BTreeMap::<NodeId, (BTreeSet<u16>, u16)>::new();
         for announcements in self.sources.values() {
-            if let Some((epoch, worker, workers)) = announcements.complete
+            if let Some((epoch, worker, workers)) = announcements.completed_resync
                 && epoch == route.epoch
             {
-                let (synced_workers, needed) = complete.entry(announcements.from).or_default();
+                let (synced_workers, worker_count) = resyncs.entry(announcements.from).or_default();
                 synced_workers.insert(worker);
-                *needed = workers;
+                *worker_count = workers;
             }
         }
         let is_synced = |node: &NodeId| {
-            complete
-                .get(node)
-                .is_some_and(|(synced_workers, needed)| synced_workers.len() >= usize::from(*needed))
+            resyncs.get(node).is_some_and(|(synced_workers, worker_count)| {
+                synced_workers.len() >= usize::from(*worker_count)
+            })
         };
-        let mut unsynced: Vec<NodeId> = route.peers().chain(self.linked()).collect();
+        let mut unsynced: Vec<NodeId> = route.peers().chain(self.announcing_nodes()).collect();
         unsynced.retain(|node| !is_synced(node));
         self.unsynced = unsynced;
     }
@@ -90,7 +90,7 @@ impl RemoteSubscriptions {
     }
 
     /// The nodes that have announced anything.
-    pub(super) fn linked(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(super) fn announcing_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.sources.values().map(|announcements| announcements.from)
     }
 
@@ -100,7 +100,7 @@ impl RemoteSubscriptions {
     }
 
     fn subscribers_of(&self, topic: &Topic) -> impl Iterator<Item = (NodeId, usize)> {
-        let (first, last) = ((topic.clone(), FIRST), (topic.clone(), LAST));
+        let (first, last) = ((topic.clone(), SOURCE_MIN), (topic.clone(), SOURCE_MAX));
         self.counts.range(first..=last).map(|((_, source), count)| self.node_and_count(source, *count))
     }
 
@@ -111,7 +111,7 @@ impl RemoteSubscriptions {
 
     /// All patterns, each with its source and subscriber count.
     fn all_patterns(&self) -> impl Iterator<Item = (&ChannelName, &AnnouncementSource, i64)> {
-        let first = (Topic::Pattern(ChannelName::default()), FIRST);
+        let first = (Topic::Pattern(ChannelName::default()), SOURCE_MIN);
         self.counts.range((Included(first), Unbounded)).filter_map(|((topic, source), count)| match topic {
             Topic::Pattern(pattern) => Some((pattern, source, *count)),
             Topic::Channel(_) => None,
@@ -123,7 +123,7 @@ impl RemoteSubscriptions {
     }
 
     /// Adds the nodes that have matching subscribers, and their subscriber counts, to `recipients`.
-    pub(super) fn add_to(&self, recipients: &mut Recipients, kind: SubscriptionKind, channel: &[u8]) {
+    pub(super) fn add_recipients(&self, recipients: &mut Recipients, kind: SubscriptionKind, channel: &[u8]) {
         let topic = Topic::new(kind, channel);
         let mut add = |(node, count)| {
             recipients.nodes.push(node);
@@ -133,9 +133,9 @@ impl RemoteSubscriptions {
         // Many nodes have the same patterns. Equal patterns are adjacent, so each is matched only once.
         let mut last: Option<(&ChannelName, bool)> = None;
         for (pattern, source, count) in self.all_patterns().filter(|_| kind == SubscriptionKind::Channel) {
-            let known = last.filter(|(known, _)| *known == pattern);
+            let cached = last.filter(|(cached, _)| *cached == pattern);
             let (_, is_match) =
-                *last.insert(known.unwrap_or_else(|| (pattern, glob::matches(pattern, channel))));
+                *last.insert(cached.unwrap_or_else(|| (pattern, glob::matches(pattern, channel))));
             if is_match {
                 add(self.node_and_count(source, count));
             }
@@ -143,5 +143,5 @@ impl RemoteSubscriptions {
     }
 }
 
-const FIRST: AnnouncementSource = (0, LinkId(0));
-const LAST: AnnouncementSource = (usize::MAX, LinkId(u64::MAX));
+const SOURCE_MIN: AnnouncementSource = (0, LinkId(0));
+const SOURCE_MAX: AnnouncementSource = (usize::MAX, LinkId(u64::MAX));

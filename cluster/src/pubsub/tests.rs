@@ -9,7 +9,7 @@ use super::{PubSubMessage, PubSubResponse, PubSubRoute, PubSubRouter, Subscripti
 use crate::coordinator::LinkId;
 use crate::node::NodeId;
 use crate::ring::{Ring, RingMember};
-use crate::tracking::TrackingClientId;
+use crate::tracking::ClientId;
 
 const NODES: u64 = 5;
 const WORKERS: u16 = 2;
@@ -26,8 +26,8 @@ struct Link {
 struct Cluster {
     nodes: BTreeMap<NodeId, PubSubRouter>,
     links: BTreeMap<(NodeId, u16, NodeId), Link>,
-    subscriptions: BTreeSet<(NodeId, TrackingClientId, SubscriptionKind, &'static str)>,
-    last_link: u64,
+    subscriptions: BTreeSet<(NodeId, ClientId, SubscriptionKind, &'static str)>,
+    last_link_id: u64,
 }
 
 /// Rings with different members, each with two replicas per slot.
@@ -43,11 +43,11 @@ fn route(local_node: NodeId, epoch: u64) -> PubSubRoute {
 }
 
 /// Client `number` of a node, which belongs to one of its workers.
-fn subscriber(number: u8) -> TrackingClientId {
-    TrackingClientId(u128::from(number))
+fn subscriber(number: u8) -> ClientId {
+    ClientId(u128::from(number))
 }
 
-fn worker_of(TrackingClientId(number): TrackingClientId) -> u16 {
+fn worker_of(ClientId(number): ClientId) -> u16 {
     u16::try_from(number % u128::from(WORKERS)).unwrap()
 }
 
@@ -55,7 +55,7 @@ impl Cluster {
     fn new() -> Cluster {
         let nodes = (1..=NODES).map(|id| (NodeId(id), PubSubRouter::default())).collect();
         let mut cluster =
-            Cluster { nodes, links: BTreeMap::new(), subscriptions: BTreeSet::new(), last_link: 0 };
+            Cluster { nodes, links: BTreeMap::new(), subscriptions: BTreeSet::new(), last_link_id: 0 };
         (1..=NODES).for_each(|id| cluster.change_ring(id, 1));
         for (from, to) in (1..=NODES).flat_map(|from| (1..=NODES).map(move |to| (from, to))) {
             (0..WORKERS).for_each(|worker| cluster.connect(from, worker, to));
@@ -78,11 +78,11 @@ impl Cluster {
 
     fn connect(&mut self, from: u64, worker: u16, to: u64) {
         if from != to {
-            self.last_link += 1;
-            let link = Link { id: LinkId(self.last_link), messages: VecDeque::new() };
-            let before = self.links.insert((NodeId(from), worker, NodeId(to)), link);
-            if let Some(before) = before {
-                self.nodes.get_mut(&NodeId(to)).unwrap().remove_source((0, before.id));
+            self.last_link_id += 1;
+            let link = Link { id: LinkId(self.last_link_id), messages: VecDeque::new() };
+            let previous = self.links.insert((NodeId(from), worker, NodeId(to)), link);
+            if let Some(previous) = previous {
+                self.nodes.get_mut(&NodeId(to)).unwrap().remove_source((0, previous.id));
             }
             self.resync(NodeId(from), worker, NodeId(to));
         }
@@ -153,7 +153,7 @@ impl Cluster {
                     kind == SubscriptionKind::Channel
                         && gyre_collections::glob::matches(name.as_bytes(), channel.as_bytes())
                 }
-                own => *own == kind && *name == channel,
+                other_kind => *other_kind == kind && *name == channel,
             };
             if is_match {
                 *expected.entry(*node).or_default() += 1;
@@ -163,7 +163,7 @@ impl Cluster {
     }
 
     /// Checks that every node routes messages to each subscribed node that has no announcements in flight.
-    fn check_nothing_is_missed(&self) {
+    fn assert_no_subscriber_is_missed(&self) {
         for (kind, name) in [SubscriptionKind::Channel, SubscriptionKind::Shard]
             .into_iter()
             .flat_map(|kind| NAMES.map(|name| (kind, name)))
@@ -172,13 +172,13 @@ impl Cluster {
             for (local_node, node) in &self.nodes {
                 let recipients = node.recipients(kind, name.as_bytes()).nodes;
                 for subscribed_node in expected.keys().filter(|node| *node != local_node) {
-                    let is_settled = (0..WORKERS).all(|worker| {
+                    let is_drained = (0..WORKERS).all(|worker| {
                         self.links
                             .get(&(*subscribed_node, worker, *local_node))
                             .is_some_and(|link| link.messages.is_empty())
                     });
                     assert!(
-                        !is_settled || recipients.contains(subscribed_node),
+                        !is_drained || recipients.contains(subscribed_node),
                         "{local_node:?} does not route {name} to {subscribed_node:?}"
                     );
                 }
@@ -187,7 +187,7 @@ impl Cluster {
     }
 
     /// Checks that, once all announcements have arrived, messages go to exactly the nodes with subscribers.
-    fn check_nothing_is_wasted(&mut self, epoch: u64) {
+    fn assert_routing_is_exact(&mut self, epoch: u64) {
         (1..=NODES).for_each(|id| self.change_ring(id, epoch));
         let all = (1..=NODES).flat_map(|from| (1..=NODES).map(move |to| (from, to)));
         for (from, to) in all {
@@ -247,9 +247,9 @@ proptest! {
                 9..11 => cluster.change_ring(node, epoch),
                 _ => while cluster.deliver_next(node, worker, other) {},
             }
-            cluster.check_nothing_is_missed();
+            cluster.assert_no_subscriber_is_missed();
         }
-        cluster.check_nothing_is_wasted(epoch + 1);
+        cluster.assert_routing_is_exact(epoch + 1);
     }
 
     #[test]
@@ -285,14 +285,14 @@ proptest! {
 
 #[test]
 fn a_node_with_an_incomplete_resync_receives_every_message() {
-    let (mut one, mut other) = (PubSubRouter::default(), PubSubRouter::default());
-    one.set_route(route(NodeId(1), 4));
-    other.set_route(route(NodeId(2), 4));
+    let (mut announcer, mut receiver) = (PubSubRouter::default(), PubSubRouter::default());
+    announcer.set_route(route(NodeId(1), 4));
+    receiver.set_route(route(NodeId(2), 4));
     for name in ["a", "b", "c", "d"] {
-        one.set_subscription(subscriber(0), SubscriptionKind::Pattern, name.as_bytes(), true).unwrap();
+        announcer.set_subscription(subscriber(0), SubscriptionKind::Pattern, name.as_bytes(), true).unwrap();
     }
     let mut capacity = 3;
-    one.resync(
+    announcer.resync(
         NodeId(2),
         (0, 1),
         |_| true,
@@ -300,21 +300,21 @@ fn a_node_with_an_incomplete_resync_receives_every_message() {
             let has_capacity = capacity > 0;
             if has_capacity {
                 capacity -= 1;
-                other.apply((0, LinkId(1)), NodeId(1), message);
+                receiver.apply((0, LinkId(1)), NodeId(1), message);
             }
             has_capacity
         },
     );
-    assert!(other.recipients(SubscriptionKind::Channel, b"no subscribers").nodes.contains(&NodeId(1)));
-    one.resync(
+    assert!(receiver.recipients(SubscriptionKind::Channel, b"no subscribers").nodes.contains(&NodeId(1)));
+    announcer.resync(
         NodeId(2),
         (0, 1),
         |_| true,
         |message| {
-            other.apply((0, LinkId(1)), NodeId(1), message);
+            receiver.apply((0, LinkId(1)), NodeId(1), message);
             true
         },
     );
-    assert!(!other.recipients(SubscriptionKind::Channel, b"no subscribers").nodes.contains(&NodeId(1)));
-    assert_eq!((other.patterns(), one.patterns()), (4, 4));
+    assert!(!receiver.recipients(SubscriptionKind::Channel, b"no subscribers").nodes.contains(&NodeId(1)));
+    assert_eq!((receiver.pattern_count(), announcer.pattern_count()), (4, 4));
 }

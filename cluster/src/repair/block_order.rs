@@ -11,30 +11,32 @@ use gyre_storage::{SLOTS, Slot, SlotSet};
 
 use crate::node::NodeId;
 
-const BLOCK: Slot = 2_048;
-pub(super) const BLOCK_SLOTS: usize = BLOCK as usize;
+const SLOTS_PER_BLOCK: Slot = 2_048;
+pub(super) const BLOCK_SLOTS: usize = SLOTS_PER_BLOCK as usize;
 
 /// The block order of one pair of nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BlockOrder {
     /// The round in which this pair compares block 0.
-    first: usize,
+    first_round: usize,
     /// Number of rounds.
-    count: usize,
+    round_count: usize,
 }
 
 impl BlockOrder {
     /// The order for `node` and `peer`. `members` must be in the same order on all nodes.
     pub(super) fn new(node: NodeId, peer: NodeId, members: &[NodeId]) -> BlockOrder {
         let index_of = |id| members.iter().position(|&member| member == id).unwrap_or_default();
-        BlockOrder { first: index_of(node) + index_of(peer), count: members.len().max(1) }
+        BlockOrder { first_round: index_of(node) + index_of(peer), round_count: members.len().max(1) }
     }
 
     /// Removes and returns the next slots of `remaining`: at most `slots_max`, all from one block.
     pub(super) fn take(self, remaining: &mut SlotSet, slots_max: usize) -> SlotSet {
         let mut taken = SlotSet::default();
         for block in self.blocks() {
-            let slots = remaining.iter_from(block * BLOCK).take_while(|&slot| slot < (block + 1) * BLOCK);
+            let slots = remaining
+                .iter_from(block * SLOTS_PER_BLOCK)
+                .take_while(|&slot| slot < (block + 1) * SLOTS_PER_BLOCK);
             slots.take(slots_max).for_each(|slot| taken.insert(slot));
             if !taken.is_empty() {
                 break;
@@ -47,13 +49,13 @@ impl BlockOrder {
     /// All blocks, in this pair's order.
     fn blocks(self) -> impl Iterator<Item = Slot> {
         let blocks_in_round =
-            move |round| (0..SLOTS / BLOCK).filter(move |&block| self.round(block) == round);
-        (0..self.count).flat_map(blocks_in_round)
+            move |round| (0..SLOTS / SLOTS_PER_BLOCK).filter(move |&block| self.round(block) == round);
+        (0..self.round_count).flat_map(blocks_in_round)
     }
 
     /// The round in which this pair compares `block`.
     fn round(self, block: Slot) -> usize {
-        (usize::from(block) + self.first) % self.count
+        (usize::from(block) + self.first_round) % self.round_count
     }
 }
 
@@ -71,7 +73,7 @@ mod tests {
     fn both_nodes_agree_on_an_order_that_covers_every_block() {
         for nodes in [1, 2, 3, 4, 7, 60] {
             let blocks: Vec<Slot> = block_order(nodes, 0, nodes - 1).blocks().collect();
-            assert_eq!(blocks.len(), usize::from(SLOTS / BLOCK));
+            assert_eq!(blocks.len(), usize::from(SLOTS / SLOTS_PER_BLOCK));
             assert_eq!(blocks.iter().collect::<BTreeSet<_>>().len(), blocks.len());
             assert_eq!(block_order(nodes, 0, nodes - 1), block_order(nodes, nodes - 1, 0));
         }
@@ -80,7 +82,7 @@ mod tests {
     #[test]
     fn a_node_compares_a_block_with_one_peer_per_round() {
         for nodes in 3..=16u64 {
-            for block in 0..SLOTS / BLOCK {
+            for block in 0..SLOTS / SLOTS_PER_BLOCK {
                 for node in 0..nodes {
                     let others = (0..nodes).filter(|&other| other != node);
                     let rounds: BTreeSet<usize> =
@@ -94,13 +96,13 @@ mod tests {
     #[test]
     fn slots_are_taken_once_and_in_block_order() {
         let (block_order, mut remaining) = (block_order(3, 0, 1), SlotSet::all());
-        remaining.remove(2 * BLOCK);
+        remaining.remove(2 * SLOTS_PER_BLOCK);
         let first = block_order.take(&mut remaining, 3);
         // Blocks 2 and 5 come first: (2 + 0 + 1) mod 3 is 0.
-        assert_eq!(first.iter().collect::<Vec<_>>(), [1, 2, 3].map(|slot| 2 * BLOCK + slot));
+        assert_eq!(first.iter().collect::<Vec<_>>(), [1, 2, 3].map(|slot| 2 * SLOTS_PER_BLOCK + slot));
         assert_eq!(remaining.len(), usize::from(SLOTS) - 4);
         let block = block_order.take(&mut remaining, usize::MAX);
-        assert_eq!(block.len(), usize::from(BLOCK) - 4, "a portion ends with its block");
+        assert_eq!(block.len(), usize::from(SLOTS_PER_BLOCK) - 4, "a portion ends with its block");
         while !remaining.is_empty() {
             assert!(!block_order.take(&mut remaining, 1_000).is_empty());
         }

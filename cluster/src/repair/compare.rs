@@ -7,23 +7,24 @@ use std::mem;
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 
 use super::work::{
-    KEYS_MAX, KeyEntry, KeyRequest, LISTS_MAX, LargeKey, PARTS_MAX, PageEnd, SPLITS_MAX, Split, parts_of,
+    KeyEntry, KeyRequest, LISTED_KEYS_MAX, LISTS_MAX, LargeKey, PARTS_MAX, PageEnd, SPLITS_MAX, Split,
+    parts_of,
 };
 
 /// A range with at most this many keys is listed instead of split. A list entry costs as much as three
 /// digests.
 const LIST_KEYS_MAX: u64 = 8;
 /// Target average number of keys per subrange after a split.
-const PART_KEYS: u64 = 4;
+const KEYS_PER_SUBRANGE: u64 = 4;
 /// If one side has more than this many times the keys of the other, all subranges would differ, so the range
 /// is listed at once.
 const IMBALANCE_RATIO: u64 = 4;
 /// Target number of keys per subrange when a list is too long for one step.
-const LIST_PART_KEYS: u64 = KEYS_MAX as u64 * 7 / 8;
+const KEYS_PER_LISTED_SUBRANGE: u64 = LISTED_KEYS_MAX as u64 * 7 / 8;
 
 /// The next action for a range whose digests differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Task {
+pub(super) enum RangeTask {
     /// Compare the digests of its subranges.
     Split(Split),
     /// Compare its key lists; holds the estimated number of keys.
@@ -31,18 +32,18 @@ pub(super) enum Task {
 }
 
 /// The action for `range`, given the digests of both sides; `None` if they are equal.
-pub(super) fn task(range: PrefixRange, ours: RangeDigest, theirs: RangeDigest) -> Option<Task> {
+pub(super) fn task_for(range: PrefixRange, ours: RangeDigest, theirs: RangeDigest) -> Option<RangeTask> {
     if ours == theirs {
         return None;
     }
     let (fewer_keys, more_keys) = (ours.keys.min(theirs.keys), ours.keys.max(theirs.keys));
     let prefixes = range.end - range.from;
     if more_keys <= LIST_KEYS_MAX || fewer_keys.saturating_mul(IMBALANCE_RATIO) < more_keys || prefixes == 1 {
-        return Some(Task::List(range, more_keys));
+        return Some(RangeTask::List(range, more_keys));
     }
-    let parts = (more_keys / PART_KEYS).clamp(2, u64::from(PARTS_MAX)).min(prefixes);
+    let parts = (more_keys / KEYS_PER_SUBRANGE).clamp(2, u64::from(PARTS_MAX)).min(prefixes);
     // `parts` is at most `PARTS_MAX`, so the conversion cannot fail.
-    Some(Task::Split(Split { range, parts: u8::try_from(parts).unwrap_or(PARTS_MAX) }))
+    Some(RangeTask::Split(Split { range, parts: u8::try_from(parts).unwrap_or(PARTS_MAX) }))
 }
 
 /// Tasks of one kind that fit in one step.
@@ -55,20 +56,20 @@ pub(super) enum Batch {
 }
 
 /// Groups adjacent `tasks` into batches. A list with too many keys for one step is split into subranges.
-pub(super) fn batches(tasks: impl Iterator<Item = Task>) -> Vec<Batch> {
+pub(super) fn batches(tasks: impl Iterator<Item = RangeTask>) -> Vec<Batch> {
     let (mut batches, mut splits) = (Vec::new(), Vec::new());
     let (mut lists, mut keys) = (Vec::new(), 0u64);
     for task in tasks.flat_map(split_long_list) {
         match task {
-            Task::Split(split) => {
+            RangeTask::Split(split) => {
                 splits.push(split);
                 if splits.len() == SPLITS_MAX {
                     batches.push(Batch::Split(mem::take(&mut splits)));
                 }
             }
-            Task::List(range, range_keys) => {
+            RangeTask::List(range, range_keys) => {
                 if lists.len() == LISTS_MAX
-                    || keys.saturating_add(range_keys) > KEYS_MAX as u64 && !lists.is_empty()
+                    || keys.saturating_add(range_keys) > LISTED_KEYS_MAX as u64 && !lists.is_empty()
                 {
                     batches.push(Batch::List(mem::take(&mut lists), mem::take(&mut keys)));
                 }
@@ -82,13 +83,13 @@ pub(super) fn batches(tasks: impl Iterator<Item = Task>) -> Vec<Batch> {
     batches
 }
 
-fn split_long_list(task: Task) -> Vec<Task> {
+fn split_long_list(task: RangeTask) -> Vec<RangeTask> {
     match task {
-        Task::List(range, keys) if keys > KEYS_MAX as u64 => {
+        RangeTask::List(range, keys) if keys > LISTED_KEYS_MAX as u64 => {
             // Keys are distributed about evenly, so most subranges fit. The peer's key count is untrusted, so
             // cap the number of subranges.
-            let parts = (keys / LIST_PART_KEYS).min(LISTS_MAX as u64).min(range.end - range.from);
-            parts_of(range, parts).map(|part| Task::List(part, keys / parts)).collect()
+            let parts = (keys / KEYS_PER_LISTED_SUBRANGE).min(LISTS_MAX as u64).min(range.end - range.from);
+            parts_of(range, parts).map(|part| RangeTask::List(part, keys / parts)).collect()
         }
         task => vec![task],
     }
@@ -111,7 +112,7 @@ pub(super) fn difference(
 ) -> Difference {
     let mut difference = Difference::default();
     for ((&range, ours), theirs) in ranges.iter().zip(ours).zip(theirs) {
-        let Hashes { pull, push, large } = diff_lists(ours, theirs);
+        let DifferingHashes { pull, push, large } = diff_lists(ours, theirs);
         difference.pull.extend((!pull.is_empty()).then_some(KeyRequest::new(range, pull)));
         difference.push.extend((!push.is_empty()).then_some(KeyRequest::new(range, push)));
         difference.large.extend(large.into_iter().map(|hash| LargeKey { range, hash }));
@@ -121,7 +122,7 @@ pub(super) fn difference(
 
 /// The hashes of the keys that differ in one list.
 #[derive(Default)]
-struct Hashes {
+struct DifferingHashes {
     pull: Vec<u64>,
     push: Vec<u64>,
     large: Vec<u64>,
@@ -129,8 +130,8 @@ struct Hashes {
 
 /// Merges two sorted key lists. If both sides have a key in different states, the side with the newer version
 /// sends first, and the receiver then reports whether it has additional rows.
-fn diff_lists(ours: &[KeyEntry], theirs: &[KeyEntry]) -> Hashes {
-    let mut hashes = Hashes::default();
+fn diff_lists(ours: &[KeyEntry], theirs: &[KeyEntry]) -> DifferingHashes {
+    let mut hashes = DifferingHashes::default();
     let (mut ours, mut theirs) = (ours.iter().peekable(), theirs.iter().peekable());
     loop {
         match (ours.peek(), theirs.peek()) {
@@ -191,7 +192,7 @@ mod tests {
 
     const RANGE: PrefixRange = PrefixRange { from: 100, end: 1_100 };
 
-    fn sum(sum: u64, keys: u64) -> RangeDigest {
+    fn digest_of(sum: u64, keys: u64) -> RangeDigest {
         RangeDigest { sum, keys }
     }
 
@@ -208,7 +209,7 @@ mod tests {
             ours in prop::collection::btree_map(0u64..40, 1u64..4, 0..30),
             theirs in prop::collection::btree_map(0u64..40, 1u64..4, 0..30),
         ) {
-            let Hashes { pull, push, .. } = diff_lists(&list(&ours), &list(&theirs));
+            let DifferingHashes { pull, push, .. } = diff_lists(&list(&ours), &list(&theirs));
             for hash in 0..40 {
                 let (own, other) = (ours.get(&hash).copied().unwrap_or(0), theirs.get(&hash).copied().unwrap_or(0));
                 prop_assert_eq!(push.contains(&hash), own > other);
@@ -234,9 +235,9 @@ mod tests {
 
     #[test]
     fn equal_ranges_are_skipped_and_others_split_by_key_count() {
-        assert_eq!(task(RANGE, sum(7, 9), sum(7, 9)), None);
-        let parts = |keys| match task(RANGE, sum(1, keys), sum(2, keys)) {
-            Some(Task::Split(split)) => split.parts,
+        assert_eq!(task_for(RANGE, digest_of(7, 9), digest_of(7, 9)), None);
+        let parts = |keys| match task_for(RANGE, digest_of(1, keys), digest_of(2, keys)) {
+            Some(RangeTask::Split(split)) => split.parts,
             _ => 0,
         };
         assert_eq!([1, 8, 9, 40, 64, 1_000_000].map(parts), [0, 0, 2, 10, 16, 16]);
@@ -244,17 +245,20 @@ mod tests {
 
     #[test]
     fn a_range_that_one_side_mostly_lacks_is_listed_without_splitting() {
-        assert_eq!(task(RANGE, sum(0, 0), sum(2, 50_000)), Some(Task::List(RANGE, 50_000)));
-        assert_eq!(task(RANGE, sum(5, 100), sum(2, 20)), Some(Task::List(RANGE, 100)));
-        let one = PrefixRange { from: 3, end: 4 };
         assert_eq!(
-            task(one, sum(5, 100), sum(2, 100)),
-            Some(Task::List(one, 100)),
+            task_for(RANGE, digest_of(0, 0), digest_of(2, 50_000)),
+            Some(RangeTask::List(RANGE, 50_000))
+        );
+        assert_eq!(task_for(RANGE, digest_of(5, 100), digest_of(2, 20)), Some(RangeTask::List(RANGE, 100)));
+        let single_prefix = PrefixRange { from: 3, end: 4 };
+        assert_eq!(
+            task_for(single_prefix, digest_of(5, 100), digest_of(2, 100)),
+            Some(RangeTask::List(single_prefix, 100)),
             "a single prefix cannot be split"
         );
     }
 
-    fn tasks() -> impl Strategy<Value = Vec<Task>> {
+    fn tasks() -> impl Strategy<Value = Vec<RangeTask>> {
         let keys = prop_oneof![0u64..20, 100u64..2_000, Just(u64::MAX)];
         let task = (any::<bool>(), 1u64..500, keys);
         prop::collection::vec(task, 0..400).prop_map(|tasks| {
@@ -262,7 +266,11 @@ mod tests {
             let task = |(is_list, length, keys): (bool, u64, u64)| {
                 let range = PrefixRange { from, end: from + length };
                 from = range.end;
-                if is_list { Task::List(range, keys) } else { Task::Split(Split { range, parts: 2 }) }
+                if is_list {
+                    RangeTask::List(range, keys)
+                } else {
+                    RangeTask::Split(Split { range, parts: 2 })
+                }
             };
             tasks.into_iter().map(task).collect()
         })
@@ -276,21 +284,21 @@ mod tests {
                 match batch {
                     Batch::Split(batch_splits) => {
                         prop_assert!((1..=SPLITS_MAX).contains(&batch_splits.len()));
-                        splits.extend(batch_splits.into_iter().map(Task::Split));
+                        splits.extend(batch_splits.into_iter().map(RangeTask::Split));
                     }
                     Batch::List(ranges, keys) => {
                         prop_assert!((1..=LISTS_MAX).contains(&ranges.len()));
-                        prop_assert!(keys <= KEYS_MAX as u64 || ranges.len() == 1, "{keys} keys of {ranges:?}");
+                        prop_assert!(keys <= LISTED_KEYS_MAX as u64 || ranges.len() == 1, "{keys} keys of {ranges:?}");
                         lists.extend(ranges.iter().flat_map(|range| range.from..range.end));
                     }
                 }
             }
-            let (all_lists, all_splits): (Vec<Task>, Vec<Task>) =
-                tasks.into_iter().partition(|task| matches!(task, Task::List(..)));
+            let (all_lists, all_splits): (Vec<RangeTask>, Vec<RangeTask>) =
+                tasks.into_iter().partition(|task| matches!(task, RangeTask::List(..)));
             prop_assert_eq!(splits, all_splits);
-            let prefixes = |task: &Task| match task {
-                Task::List(range, _) => range.from..range.end,
-                Task::Split(_) => 0..0,
+            let prefixes = |task: &RangeTask| match task {
+                RangeTask::List(range, _) => range.from..range.end,
+                RangeTask::Split(_) => 0..0,
             };
             prop_assert_eq!(lists, all_lists.iter().flat_map(prefixes).collect::<Vec<_>>());
         }
@@ -298,7 +306,7 @@ mod tests {
 
     #[test]
     fn a_long_list_is_split_into_parts_that_fit() {
-        let batches_for = |keys| batches([Task::List(RANGE, keys)].into_iter());
+        let batches_for = |keys| batches([RangeTask::List(RANGE, keys)].into_iter());
         assert_eq!(batches_for(512), [Batch::List(vec![RANGE], 512)]);
         let batches = batches_for(10_000);
         assert_eq!(batches.len(), 22);

@@ -187,7 +187,7 @@ fn read_message(reader: &mut Reader<'_>) -> Result<RepairMessage, Malformed> {
 }
 
 fn put_work(out: &mut Vec<u8>, work: &RepairWork) {
-    let mut ranges = RangeCodec::default();
+    let mut ranges = RangeDeltaCodec::default();
     match work {
         RepairWork::Digests(splits) => {
             out.push(1);
@@ -238,7 +238,7 @@ fn put_work(out: &mut Vec<u8>, work: &RepairWork) {
 }
 
 fn read_work(reader: &mut Reader<'_>) -> Result<RepairWork, Malformed> {
-    let mut ranges = RangeCodec::default();
+    let mut ranges = RangeDeltaCodec::default();
     Ok(match reader.u8()? {
         1 => RepairWork::Digests(reader.list(SPLITS_MAX, |reader| {
             let (range, parts) = (ranges.read(reader)?, reader.u8()?);
@@ -246,9 +246,9 @@ fn read_work(reader: &mut Reader<'_>) -> Result<RepairWork, Malformed> {
         })?),
         2 => RepairWork::Keys(reader.list(LISTS_MAX, |reader| ranges.read(reader))?),
         3 => {
-            let mut left = RECORDS_MAX;
+            let mut remaining = RECORDS_MAX;
             RepairWork::Fetch(
-                reader.list(RECORDS_MAX, |reader| read_key_request(reader, &mut ranges, &mut left))?,
+                reader.list(RECORDS_MAX, |reader| read_key_request(reader, &mut ranges, &mut remaining))?,
             )
         }
         4 => RepairWork::Merge(reader.list(RECORDS_MAX, read_entry)?),
@@ -267,24 +267,24 @@ fn read_work(reader: &mut Reader<'_>) -> Result<RepairWork, Malformed> {
 }
 
 fn put_large_key(out: &mut Vec<u8>, key: LargeKey) {
-    RangeCodec::default().put(out, key.range);
+    RangeDeltaCodec::default().put(out, key.range);
     put_u64(out, key.hash);
 }
 
 fn read_large_key(reader: &mut Reader<'_>) -> Result<LargeKey, Malformed> {
-    Ok(LargeKey { range: RangeCodec::default().read(reader)?, hash: reader.u64()? })
+    Ok(LargeKey { range: RangeDeltaCodec::default().read(reader)?, hash: reader.u64()? })
 }
 
 fn read_element(reader: &mut Reader<'_>) -> Result<ElementId, Malformed> {
     ElementId::decode_all(&reader.array::<17>()?).next().ok_or(Malformed)
 }
 
-fn put_key_request(out: &mut Vec<u8>, ranges: &mut RangeCodec, request: &KeyRequest) {
+fn put_key_request(out: &mut Vec<u8>, ranges: &mut RangeDeltaCodec, request: &KeyRequest) {
     ranges.put(out, request.range);
-    put_numbers(out, &request.hashes);
+    put_u64_list(out, &request.hashes);
 }
 
-fn put_numbers(out: &mut Vec<u8>, numbers: &[u64]) {
+fn put_u64_list(out: &mut Vec<u8>, numbers: &[u64]) {
     put_count(out, numbers.len());
     numbers.iter().for_each(|&number| put_u64(out, number));
 }
@@ -292,21 +292,21 @@ fn put_numbers(out: &mut Vec<u8>, numbers: &[u64]) {
 /// Decodes a `KeyRequest` of at most `remaining` hashes, and subtracts their number from `remaining`.
 fn read_key_request(
     reader: &mut Reader<'_>,
-    ranges: &mut RangeCodec,
-    left: &mut usize,
+    ranges: &mut RangeDeltaCodec,
+    remaining: &mut usize,
 ) -> Result<KeyRequest, Malformed> {
     let range = ranges.read(reader)?;
-    let hashes = reader.list(*left, Reader::u64)?;
-    *left -= hashes.len();
+    let hashes = reader.list(*remaining, Reader::u64)?;
+    *remaining -= hashes.len();
     if hashes.is_sorted_by(|a, b| a < b) { Ok(KeyRequest { range, hashes }) } else { Err(Malformed) }
 }
 
 fn put_output(out: &mut Vec<u8>, output: &WorkOutput) {
     match output {
-        WorkOutput::Digests(sums) => {
+        WorkOutput::Digests(digests) => {
             out.push(1);
-            put_count(out, sums.len());
-            for sum in sums {
+            put_count(out, digests.len());
+            for sum in digests {
                 put_varint(out, sum.keys);
                 if sum.keys > 0 {
                     put_u64(out, sum.sum);
@@ -344,9 +344,9 @@ fn put_output(out: &mut Vec<u8>, output: &WorkOutput) {
             put_option(out, *next, |out, next| next.put(out));
             put_entries(out, entry.as_slice());
         }
-        WorkOutput::BucketDigests(BucketDigests(sums)) => {
+        WorkOutput::BucketDigests(BucketDigests(digests)) => {
             out.push(6);
-            put_numbers(out, sums);
+            put_u64_list(out, digests);
         }
     }
 }
@@ -358,15 +358,15 @@ fn read_output(reader: &mut Reader<'_>) -> Result<WorkOutput, Malformed> {
             Ok(RangeDigest { sum: if keys > 0 { reader.u64()? } else { 0 }, keys })
         })?),
         2 => {
-            let (next, mut left) = (read_page_end(reader)?, KEYS_ACCEPTED_MAX);
+            let (next, mut remaining) = (read_page_end(reader)?, KEYS_ACCEPTED_MAX);
             let lists = reader.list(LISTS_MAX, |reader| {
-                let list = reader.list(left, |reader| {
+                let list = reader.list(remaining, |reader| {
                     let (hash, digest) = (reader.u64()?, reader.u64()?);
                     let newest = Version { hlc: Hlc(reader.u64()?), node: reader.u64()? };
                     let is_large = reader.u8()? != 0;
                     Ok(KeyEntry { hash, digest, newest, is_large })
                 })?;
-                left -= list.len();
+                remaining -= list.len();
                 Ok(list)
             })?;
             WorkOutput::Keys { lists, next }
@@ -388,11 +388,11 @@ fn read_output(reader: &mut Reader<'_>) -> Result<WorkOutput, Malformed> {
 
 /// Delta coder for the ranges of one message: each is relative to the previous one.
 #[derive(Default)]
-struct RangeCodec {
+struct RangeDeltaCodec {
     end: u64,
 }
 
-impl RangeCodec {
+impl RangeDeltaCodec {
     fn put(&mut self, out: &mut Vec<u8>, range: PrefixRange) {
         put_varint(out, range.from.wrapping_sub(self.end) % PREFIX_END);
         put_varint(out, range.end - range.from);

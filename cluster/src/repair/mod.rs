@@ -66,10 +66,10 @@ use rate_limiter::RateLimiter;
 use serve::ServeQueue;
 
 /// Default interval between the anti-entropy sessions of a pair of nodes.
-pub const INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
+pub const REPAIR_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
 /// Default number of records per second that a node sends and receives for anti-entropy; equal to the hint
 /// replay rate.
-pub const RATE_DEFAULT: u32 = 2_000;
+pub const REPAIR_RATE_DEFAULT: u32 = 2_000;
 /// Interval between reads of the repair marks.
 const MARKS_READ_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between periodic saves of the verified times.
@@ -94,7 +94,7 @@ pub struct RepairConfig {
 impl RepairConfig {
     /// The default settings.
     pub fn new(node: NodeId, process_id: u64, actor: u64) -> RepairConfig {
-        RepairConfig { node, process_id, actor, interval: INTERVAL_DEFAULT, rate: RATE_DEFAULT }
+        RepairConfig { node, process_id, actor, interval: REPAIR_INTERVAL_DEFAULT, rate: REPAIR_RATE_DEFAULT }
     }
 }
 
@@ -157,12 +157,12 @@ pub enum RepairEffect {
 
 /// A slot marked for repair.
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct RepairMark {
     /// The stored value of the mark.
     clock: Hlc,
     /// When this value was first read, according to the hybrid logical clock and to the monotonic clock. The
     /// rows that caused the mark were stored earlier.
-    seen: Hlc,
+    seen_hlc: Hlc,
     seen_at: MonoMicros,
 }
 
@@ -175,14 +175,14 @@ pub struct Repair {
     own_slots: SlotSet,
     pairs: BTreeMap<NodeId, Pair>,
     /// Live peers, whether or not they share slots with this node.
-    up: BTreeSet<NodeId>,
+    live_peers: BTreeSet<NodeId>,
     /// Expired members ([`crate::topology::MemberExpiry`]). They will rejoin empty, so no handoff waits for
     /// them.
     expired_members: BTreeSet<NodeId>,
     verified: VerifiedTimes,
     /// The verified times last persisted, and those being persisted.
-    durable: Arc<VerifiedTimes>,
-    saving: Option<VerifiedTimes>,
+    durable_verified: Arc<VerifiedTimes>,
+    saving_verified: Option<VerifiedTimes>,
     needs_save: bool,
     save_at: MonoMicros,
     rate_limiter: RateLimiter,
@@ -192,7 +192,7 @@ pub struct Repair {
     serve_queue: ServeQueue,
     orphan_handoff: Option<OrphanHandoff>,
     handoff_paused_until: MonoMicros,
-    marks: BTreeMap<Slot, Mark>,
+    marks: BTreeMap<Slot, RepairMark>,
     read_marks_at: MonoMicros,
     is_reading_marks: bool,
     totals: RepairTotals,
@@ -207,11 +207,11 @@ impl Repair {
             ring: Arc::new(Ring::empty()),
             own_slots: SlotSet::default(),
             pairs: BTreeMap::new(),
-            up: BTreeSet::new(),
+            live_peers: BTreeSet::new(),
             expired_members: BTreeSet::new(),
-            durable: Arc::new(verified.clone()),
+            durable_verified: Arc::new(verified.clone()),
             verified,
-            saving: None,
+            saving_verified: None,
             needs_save: false,
             save_at: now,
             rate_limiter: RateLimiter::new(config.rate, now),
@@ -234,15 +234,15 @@ impl Repair {
         if Arc::ptr_eq(&ring, &self.ring) {
             return;
         }
-        let before: Vec<(NodeId, SlotSet)> =
-            self.pairs.iter().map(|(&peer, pair)| (peer, pair.shared.clone())).collect();
+        let previous_shared: Vec<(NodeId, SlotSet)> =
+            self.pairs.iter().map(|(&peer, pair)| (peer, pair.shared_slots.clone())).collect();
         self.apply_ring(now, ring);
-        for (peer, shared) in before {
-            if self.pairs.get(&peer).is_none_or(|pair| pair.shared != shared) {
+        for (peer, shared) in previous_shared {
+            if self.pairs.get(&peer).is_none_or(|pair| pair.shared_slots != shared) {
                 self.end_session(now, peer, Some(RepairError::RingChanged), effects);
             }
         }
-        self.pairs.retain(|_, pair| !pair.shared.is_empty());
+        self.pairs.retain(|_, pair| !pair.shared_slots.is_empty());
         self.orphan_handoff = None;
     }
 
@@ -262,14 +262,14 @@ impl Repair {
             }
         }
         for pair in self.pairs.values_mut() {
-            pair.shared = SlotSet::default();
+            pair.shared_slots = SlotSet::default();
         }
         for (peer, slots) in shared {
             let pair =
                 self.pairs.entry(peer).or_insert_with(|| Pair::new(is_initiator(node, peer), peer, now));
-            pair.is_up = self.up.contains(&peer);
-            pair.requested.intersect(&slots);
-            pair.shared = slots;
+            pair.is_up = self.live_peers.contains(&peer);
+            pair.requested_slots.intersect(&slots);
+            pair.shared_slots = slots;
         }
         if !ring.members().is_empty() {
             self.verified.retain_replicas(&ring, node);
@@ -289,22 +289,22 @@ impl Repair {
 
     /// Marks `peer` as up. Idempotent.
     pub fn peer_up(&mut self, peer: NodeId) {
-        self.up.insert(peer);
+        self.live_peers.insert(peer);
         if let Some(pair) = self.pairs.get_mut(&peer) {
-            pair.set_up();
+            pair.mark_up();
         }
     }
 
     /// Marks `peer` as down. Idempotent.
     pub fn peer_down(&mut self, now: MonoMicros, peer: NodeId, effects: &mut Vec<RepairEffect>) {
-        if !self.up.remove(&peer) {
+        if !self.live_peers.remove(&peer) {
             return;
         }
         if let Some(pair) = self.pairs.get_mut(&peer) {
             pair.is_up = false;
         }
         self.serve_queue.drop_requests_of(peer);
-        if self.orphan_handoff.as_ref().is_some_and(|orphan_handoff| orphan_handoff.needs(peer)) {
+        if self.orphan_handoff.as_ref().is_some_and(|orphan_handoff| orphan_handoff.involves(peer)) {
             self.abort_handoff(now);
         }
         self.end_session(now, peer, Some(RepairError::PeerLost), effects);
@@ -316,7 +316,7 @@ impl Repair {
         let mut count = 0;
         for pair in self.pairs.values_mut() {
             let mut requested = slots.clone();
-            requested.intersect(&pair.shared);
+            requested.intersect(&pair.shared_slots);
             count += usize::from(!requested.is_empty());
             pair.request(&requested);
         }
@@ -359,21 +359,21 @@ impl Repair {
         self.totals.bytes_received += bytes.len() as u64;
         match message {
             RepairMessage::Request { id, work } => self.on_request(now, clock, from, id, work, effects),
-            RepairMessage::Response { id, process_id, clock: theirs, output } => {
-                self.on_response(now, clock, from, id, Ok((process_id, theirs, output)), effects);
+            RepairMessage::Response { id, process_id, clock: peer_clock, output } => {
+                self.on_response(now, clock, from, id, Ok((process_id, peer_clock, output)), effects);
             }
             RepairMessage::Rejected { id, reason } => {
                 self.on_response(now, clock, from, id, Err(reason), effects);
             }
             RepairMessage::Verified { process_id, clock, runs } => {
                 let Some(pair) = self.pairs.get_mut(&from) else { return Ok(()) };
-                let is_shared = runs.iter().all(|&run| pair.shared.contains_run(run));
+                let is_shared = runs.iter().all(|&run| pair.shared_slots.contains_run(run));
                 if process_id == self.config.process_id && is_shared {
-                    pair.requested.subtract(&SlotSet::of(&runs));
+                    pair.requested_slots.subtract(&SlotSet::of(&runs));
                     pair.verified_at = Some(now);
                     self.verified.record(from, &runs, clock);
                     self.needs_save = true;
-                    if pair.requested.is_empty() {
+                    if pair.requested_slots.is_empty() {
                         // All requested slots are done. Save at once, since the requester may be waiting.
                         self.save_at = now;
                     }
@@ -387,7 +387,7 @@ impl Repair {
             RepairMessage::RequestSession { runs } => {
                 if let Some(pair) = self.pairs.get_mut(&from) {
                     let mut requested = SlotSet::of(&runs);
-                    requested.intersect(&pair.shared);
+                    requested.intersect(&pair.shared_slots);
                     pair.request(&requested);
                 }
             }
@@ -427,8 +427,8 @@ impl Repair {
         let Some(marks) = marks else { return };
         let previous = std::mem::take(&mut self.marks);
         let mark = |(slot, value): (Slot, Hlc)| {
-            let same = previous.get(&slot).filter(|mark| mark.clock == value).copied();
-            (slot, same.unwrap_or(Mark { clock: value, seen: clock, seen_at: now }))
+            let unchanged = previous.get(&slot).filter(|mark| mark.clock == value).copied();
+            (slot, unchanged.unwrap_or(RepairMark { clock: value, seen_hlc: clock, seen_at: now }))
         };
         self.marks = marks.into_iter().map(mark).collect();
         self.schedule_marked_slots(effects);
@@ -436,9 +436,9 @@ impl Repair {
 
     /// Handles the result of [`RepairEffect::Save`].
     pub fn on_saved(&mut self, is_saved: bool) {
-        let Some(saved) = self.saving.take() else { return };
+        let Some(saved) = self.saving_verified.take() else { return };
         if is_saved {
-            self.durable = Arc::new(saved);
+            self.durable_verified = Arc::new(saved);
         } else {
             self.needs_save = true;
         }
@@ -446,7 +446,7 @@ impl Repair {
 
     /// The last persisted verified times. They remain valid if this node or its peers crash.
     pub fn verified(&self) -> &Arc<VerifiedTimes> {
-        &self.durable
+        &self.durable_verified
     }
 
     fn send(&mut self, to: NodeId, message: &RepairMessage, effects: &mut Vec<RepairEffect>) {

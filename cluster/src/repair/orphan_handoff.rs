@@ -19,7 +19,7 @@ use gyre_storage::{Hlc, Slot, SlotRun, is_same_process};
 
 use super::compare::split_at_page_end;
 use super::message::RepairMessage;
-use super::transfer::{Transfers, remaining_requests};
+use super::transfer::{TransferQueue, remaining_requests};
 use super::work::{KeyRecord, KeyRequest, LISTS_MAX, RepairWork, WorkOutput, count_rows};
 use super::{Repair, RepairEffect, Requester, WorkId};
 use crate::actor::has_own_cell;
@@ -44,11 +44,11 @@ enum HandoffStep {
     /// Sending the records to the replica at `replica_index`.
     Send {
         entries: Vec<KeyRecord>,
-        to: usize,
+        replica_index: usize,
     },
     /// Having the replica at `replica_index` mark the slots.
     Mark {
-        to: usize,
+        replica_index: usize,
     },
 }
 
@@ -59,7 +59,7 @@ pub(super) struct OrphanHandoff {
     replicas: Vec<NodeId>,
     /// Ranges not yet listed.
     ranges: Vec<PrefixRange>,
-    requests: Transfers,
+    requests: TransferQueue,
     step: HandoffStep,
     id: u64,
     /// The peer whose reply is outstanding; `None` for a local step.
@@ -68,10 +68,10 @@ pub(super) struct OrphanHandoff {
 }
 
 /// A sorted replica set and its marked slots.
-type Group = (Vec<NodeId>, Vec<(Slot, Hlc)>);
+type SlotGroup = (Vec<NodeId>, Vec<(Slot, Hlc)>);
 
 impl OrphanHandoff {
-    pub(super) fn needs(&self, replica: NodeId) -> bool {
+    pub(super) fn involves(&self, replica: NodeId) -> bool {
         self.replicas.contains(&replica)
     }
 
@@ -87,7 +87,7 @@ impl Repair {
             return;
         }
         let orphaned = self.marks.iter().filter(|(slot, _)| !self.own_slots.contains(**slot));
-        let mut group: Option<Group> = None;
+        let mut group: Option<SlotGroup> = None;
         for (&slot, mark) in orphaned {
             let all = self.ring.replicas(slot).iter().copied();
             let mut replicas: Vec<NodeId> =
@@ -108,7 +108,7 @@ impl Repair {
             ranges: slots.iter().map(range).collect(),
             slots,
             replicas,
-            requests: Transfers::default(),
+            requests: TransferQueue::default(),
             step: HandoffStep::Idle,
             id: 0,
             awaited_peer: None,
@@ -135,7 +135,7 @@ impl Repair {
             handoff.step = HandoffStep::List { ranges: ranges.clone() };
             return self.start_handoff_step(None, RepairWork::Keys(ranges), effects);
         }
-        self.mark_next(now, 0, effects);
+        self.mark_on_replica(now, 0, effects);
     }
 
     fn start_handoff_step(
@@ -194,28 +194,30 @@ impl Repair {
             (HandoffStep::Load { requests }, Some(WorkOutput::Records { entries, next })) => {
                 handoff.requests.requeue(remaining_requests(&requests, next, &entries), false);
                 if !entries.is_empty() {
-                    self.send_next(now, entries, 0, effects);
+                    self.send_to_replica(now, entries, 0, effects);
                 }
             }
-            (HandoffStep::Send { entries, to }, Some(WorkOutput::Merged(_))) => {
-                self.send_next(now, entries, to + 1, effects);
+            (HandoffStep::Send { entries, replica_index }, Some(WorkOutput::Merged(_))) => {
+                self.send_to_replica(now, entries, replica_index + 1, effects);
             }
-            (HandoffStep::Mark { to }, Some(WorkOutput::Marked)) => self.mark_next(now, to + 1, effects),
+            (HandoffStep::Mark { replica_index }, Some(WorkOutput::Marked)) => {
+                self.mark_on_replica(now, replica_index + 1, effects);
+            }
             _ => self.abort_handoff(now),
         }
     }
 
     /// Sends `entries` to the replica at `replica_index`. After the last replica, deletes them locally.
-    fn send_next(
+    fn send_to_replica(
         &mut self,
         now: MonoMicros,
         entries: Vec<KeyRecord>,
-        to: usize,
+        replica_index: usize,
         effects: &mut Vec<RepairEffect>,
     ) {
         let Some(handoff) = &mut self.orphan_handoff else { return };
         handoff.deadline = now + HANDOFF_TIMEOUT;
-        let Some(&replica) = handoff.replicas.get(to) else {
+        let Some(&replica) = handoff.replicas.get(replica_index) else {
             let is_own = |actor| is_same_process(actor, self.config.actor);
             let deletable: Vec<KeyRecord> =
                 entries.into_iter().filter(|entry| !has_own_cell(&entry.record, is_own)).collect();
@@ -225,22 +227,22 @@ impl Repair {
             return;
         };
         self.totals.rows_sent += count_rows(&entries);
-        handoff.step = HandoffStep::Send { entries: entries.clone(), to };
+        handoff.step = HandoffStep::Send { entries: entries.clone(), replica_index };
         self.start_handoff_step(Some(replica), RepairWork::Merge(entries), effects);
     }
 
     /// Has the replica at `replica_index` mark the slots. After the last replica, clears the local marks.
-    fn mark_next(&mut self, now: MonoMicros, to: usize, effects: &mut Vec<RepairEffect>) {
+    fn mark_on_replica(&mut self, now: MonoMicros, replica_index: usize, effects: &mut Vec<RepairEffect>) {
         let Some(handoff) = &mut self.orphan_handoff else { return };
         handoff.deadline = now + HANDOFF_TIMEOUT;
         let slots = handoff.slots.clone();
-        let Some(&replica) = handoff.replicas.get(to) else {
+        let Some(&replica) = handoff.replicas.get(replica_index) else {
             self.orphan_handoff = None;
             self.unmark(&slots);
             self.totals.orphaned_slots += slots.len() as u64;
             return effects.push(RepairEffect::ClearMarks(slots));
         };
-        handoff.step = HandoffStep::Mark { to };
+        handoff.step = HandoffStep::Mark { replica_index };
         self.start_handoff_step(Some(replica), RepairWork::Mark(slots), effects);
     }
 

@@ -20,8 +20,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(120);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OutstandingStep {
     pub(super) id: u64,
-    pub(super) local: bool,
-    pub(super) remote: bool,
+    pub(super) is_local_pending: bool,
+    pub(super) is_remote_pending: bool,
     pub(super) deadline: MonoMicros,
 }
 
@@ -31,9 +31,9 @@ pub(super) struct Pair {
     pub(super) is_up: bool,
     /// Whether this node is the initiator.
     pub(super) is_initiator: bool,
-    pub(super) shared: SlotSet,
+    pub(super) shared_slots: SlotSet,
     /// Slots to compare ahead of the periodic session.
-    pub(super) requested: SlotSet,
+    pub(super) requested_slots: SlotSet,
     /// When the next periodic session over all shared slots is due.
     pub(super) due_at: MonoMicros,
     pub(super) session: Option<RepairSession>,
@@ -41,12 +41,12 @@ pub(super) struct Pair {
     /// End of the backoff.
     pub(super) paused_until: MonoMicros,
     pub(super) failures: u32,
-    pub(super) error: Option<RepairError>,
+    pub(super) last_error: Option<RepairError>,
     /// When the peer was last asked to start a session for `requested_slots`.
     pub(super) requested_at: Option<MonoMicros>,
     /// When any slots were last verified.
     pub(super) verified_at: Option<MonoMicros>,
-    pub(super) completed: u64,
+    pub(super) completed_sessions: u64,
     pub(super) portion_keys_max: u64,
 }
 
@@ -56,22 +56,22 @@ impl Pair {
         Pair {
             is_up: false,
             is_initiator,
-            shared: SlotSet::default(),
-            requested: SlotSet::default(),
+            shared_slots: SlotSet::default(),
+            requested_slots: SlotSet::default(),
             due_at: (now + FIRST_SESSION_DELAY).plus_millis(jitter % FIRST_SESSION_JITTER_MS),
             session: None,
             outstanding: None,
             paused_until: now,
             failures: 0,
-            error: None,
+            last_error: None,
             requested_at: None,
             verified_at: None,
-            completed: 0,
+            completed_sessions: 0,
             portion_keys_max: PORTION_KEYS_MAX,
         }
     }
 
-    pub(super) fn set_up(&mut self) {
+    pub(super) fn mark_up(&mut self) {
         if !self.is_up {
             self.is_up = true;
             self.failures = 0;
@@ -82,13 +82,13 @@ impl Pair {
 
     /// Schedules `slots` for a prompt comparison.
     pub(super) fn request(&mut self, slots: &SlotSet) {
-        let before = self.requested.len();
+        let before = self.requested_slots.len();
         let mut slots = slots.clone();
         if let Some(session) = &self.session {
             slots.subtract(session.remaining());
         }
-        self.requested.union_with(&slots);
-        if self.requested.len() > before {
+        self.requested_slots.union_with(&slots);
+        if self.requested_slots.len() > before {
             self.requested_at = None;
         }
     }

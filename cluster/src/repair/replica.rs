@@ -10,7 +10,7 @@ pub trait ReplicaStore {
     /// The Merkle digests of `ranges`, covering all rows stored before the call.
     fn digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError>;
     /// Stores rows atomically.
-    fn store(&self, rows: &[Row<'_>]) -> Result<(), StorageError>;
+    fn store_rows(&self, rows: &[Row<'_>]) -> Result<(), StorageError>;
 }
 
 impl ReplicaStore for Store {
@@ -22,9 +22,9 @@ impl ReplicaStore for Store {
         self
     }
 
-    fn store(&self, rows: &[Row<'_>]) -> Result<(), StorageError> {
+    fn store_rows(&self, rows: &[Row<'_>]) -> Result<(), StorageError> {
         let mut batch = self.batch();
-        self.push_in_parts(&mut batch, rows.iter().copied())?;
+        self.push_in_batches(&mut batch, rows.iter().copied())?;
         self.commit(&mut batch)
     }
 }

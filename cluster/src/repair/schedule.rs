@@ -8,7 +8,7 @@ use gyre_storage::{Hlc, Slot, SlotSet};
 use super::block_order::BlockOrder;
 use super::message::{RepairMessage, RepairRejection};
 use super::pair::{OutstandingStep, Pair};
-use super::session::{Next, PORTION_KEYS_MAX, PORTION_KEYS_MIN, RepairError, RepairSession};
+use super::session::{NextAction, PORTION_KEYS_MAX, PORTION_KEYS_MIN, RepairError, RepairSession};
 use super::work::{RepairWork, WorkOutput};
 use super::{MARKS_READ_INTERVAL, Repair, RepairEffect, Requester, SAVE_INTERVAL, WorkId};
 use crate::node::NodeId;
@@ -22,13 +22,13 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// slots.
 const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Step interval with and without work that waits for the rate limiter.
-const WAIT_BUSY: Duration = Duration::from_millis(20);
-const WAIT_IDLE: Duration = Duration::from_millis(500);
+const STEP_INTERVAL_BUSY: Duration = Duration::from_millis(20);
+const STEP_INTERVAL_IDLE: Duration = Duration::from_millis(500);
 
 impl Repair {
     /// Runs everything that is due at `now`. `clock` is this node's hybrid logical clock.
     pub fn step(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
-        self.end_timed_out(now, effects);
+        self.abort_timed_out_work(now, effects);
         self.start_due_sessions(now, clock);
         self.request_sessions(now, effects);
         if now >= self.read_marks_at && !self.is_reading_marks {
@@ -38,22 +38,22 @@ impl Repair {
         }
         self.start_handoff(now);
         self.resume(now, clock, effects);
-        self.save(now, effects);
+        self.save_if_due(now, effects);
     }
 
     /// The maximum delay before the next [`step`](Repair::step). Stepping earlier is harmless.
-    pub fn wait(&self) -> Duration {
-        if self.is_throttled { WAIT_BUSY } else { WAIT_IDLE }
+    pub fn next_step_delay(&self) -> Duration {
+        if self.is_throttled { STEP_INTERVAL_BUSY } else { STEP_INTERVAL_IDLE }
     }
 
     /// Resumes all work that waits only for the rate limiter.
     pub(super) fn resume(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
-        self.serve(now, clock, effects);
-        self.is_throttled = self.serve_queue.is_waiting();
+        self.serve_queued_steps(now, clock, effects);
+        self.is_throttled = self.serve_queue.is_throttled();
         let peers: Vec<NodeId> =
             self.pairs.iter().filter(|(_, pair)| pair.session.is_some()).map(|(&peer, _)| peer).collect();
         for peer in peers {
-            self.advance(now, clock, peer, effects);
+            self.advance_session(now, clock, peer, effects);
         }
         self.advance_handoff(now, effects);
     }
@@ -67,8 +67,8 @@ impl Repair {
         let mut ready: Vec<(bool, MonoMicros, NodeId)> = Vec::new();
         for (&peer, pair) in self.pairs.iter().filter(|(_, pair)| is_ready(pair)) {
             let is_due = !interval.is_zero() && now >= pair.due_at;
-            if is_due || !pair.requested.is_empty() {
-                ready.push((pair.requested.is_empty(), pair.due_at, peer));
+            if is_due || !pair.requested_slots.is_empty() {
+                ready.push((pair.requested_slots.is_empty(), pair.due_at, peer));
             }
         }
         ready.sort_unstable();
@@ -77,23 +77,22 @@ impl Repair {
                 return;
             }
             let Some(pair) = self.pairs.get_mut(&peer) else { continue };
-            let mut slots = std::mem::take(&mut pair.requested);
+            let mut slots = std::mem::take(&mut pair.requested_slots);
             if !interval.is_zero() && now >= pair.due_at {
                 pair.due_at = now + interval;
                 // Skip slots that were verified recently, before a restart or on request.
-                let half = u64::try_from(interval.as_millis() / 2).unwrap_or(u64::MAX);
-                let recent = Hlc::from_millis(clock.millis().saturating_sub(half));
-                let mut due = pair.shared.clone();
-                due.subtract(&self.verified.since(peer, recent));
+                let half_interval_ms = u64::try_from(interval.as_millis() / 2).unwrap_or(u64::MAX);
+                let recent = Hlc::from_millis(clock.millis().saturating_sub(half_interval_ms));
+                let mut due = pair.shared_slots.clone();
+                due.subtract(&self.verified.slots_verified_since(peer, recent));
                 slots.union_with(&due);
             }
             if !slots.is_empty() {
                 let block_order = BlockOrder::new(self.config.node, peer, self.ring.members());
                 // Generators whose seeds differ in only a few bits start with similar numbers. Forking avoids
                 // that.
-                let random = fastrand::Rng::with_seed(self.config.node.0 ^ peer.0.rotate_left(32)).fork();
-                pair.session =
-                    Some(RepairSession::new(slots, block_order, random, pair.portion_keys_max, now));
+                let rng = fastrand::Rng::with_seed(self.config.node.0 ^ peer.0.rotate_left(32)).fork();
+                pair.session = Some(RepairSession::new(slots, block_order, rng, pair.portion_keys_max, now));
                 running += 1;
             }
         }
@@ -103,34 +102,42 @@ impl Repair {
     fn request_sessions(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
         let is_due = |pair: &Pair| {
             let is_retry_due = pair.requested_at.is_none_or(|at| now.since(at) >= REQUEST_RETRY_INTERVAL);
-            !pair.is_initiator && pair.is_up && !pair.requested.is_empty() && is_retry_due
+            !pair.is_initiator && pair.is_up && !pair.requested_slots.is_empty() && is_retry_due
         };
         let mut messages = Vec::new();
         for (&peer, pair) in self.pairs.iter_mut().filter(|(_, pair)| is_due(pair)) {
             pair.requested_at = Some(now);
-            messages.push((peer, RepairMessage::RequestSession { runs: pair.requested.runs() }));
+            messages.push((peer, RepairMessage::RequestSession { runs: pair.requested_slots.runs() }));
         }
         for (peer, message) in messages {
             self.send(peer, &message, effects);
         }
     }
 
-    fn advance(&mut self, now: MonoMicros, clock: Hlc, peer: NodeId, effects: &mut Vec<RepairEffect>) {
+    fn advance_session(
+        &mut self,
+        now: MonoMicros,
+        clock: Hlc,
+        peer: NodeId,
+        effects: &mut Vec<RepairEffect>,
+    ) {
         loop {
             let Some(pair) = self.pairs.get_mut(&peer) else { return };
             let Some(session) = &mut pair.session else { return };
             match session.next(now, clock, &mut self.rate_limiter) {
-                Next::Wait => return,
-                Next::Throttled => return self.is_throttled = true,
-                Next::Run { local, remote } => return self.start_step(now, peer, local, remote, effects),
-                Next::Verified { runs, clock, process_id } => {
+                NextAction::Wait => return,
+                NextAction::Throttled => return self.is_throttled = true,
+                NextAction::Run { local, remote } => {
+                    return self.start_step(now, peer, local, remote, effects);
+                }
+                NextAction::Verified { runs, clock, process_id } => {
                     pair.failures = 0;
                     pair.verified_at = Some(now);
                     self.verified.record(peer, &runs, clock);
                     self.needs_save = true;
                     self.send(peer, &RepairMessage::Verified { process_id, clock, runs }, effects);
                 }
-                Next::Done => return self.end_session(now, peer, None, effects),
+                NextAction::Done => return self.end_session(now, peer, None, effects),
             }
         }
     }
@@ -146,8 +153,12 @@ impl Repair {
         let id = self.next_id();
         if let Some(pair) = self.pairs.get_mut(&peer) {
             let deadline = now + STEP_TIMEOUT;
-            pair.outstanding =
-                Some(OutstandingStep { id, local: local.is_some(), remote: remote.is_some(), deadline });
+            pair.outstanding = Some(OutstandingStep {
+                id,
+                is_local_pending: local.is_some(),
+                is_remote_pending: remote.is_some(),
+                deadline,
+            });
         }
         if let Some(work) = local {
             effects.push(RepairEffect::Work { work_id: WorkId(Requester::Session { peer, id }), work });
@@ -172,11 +183,11 @@ impl Repair {
         }
         let Some(pair) = self.pairs.get_mut(&from) else { return };
         let (Some(outstanding), Some(session)) = (&mut pair.outstanding, &mut pair.session) else { return };
-        if outstanding.id != id || !std::mem::take(&mut outstanding.remote) {
+        if outstanding.id != id || !std::mem::take(&mut outstanding.is_remote_pending) {
             return;
         }
         let result = match output {
-            Ok((process_id, theirs, output)) => session.on_remote_output(process_id, theirs, output),
+            Ok((process_id, peer_clock, output)) => session.on_remote_output(process_id, peer_clock, output),
             Err(reason) => Err(RepairError::Rejected(reason)),
         };
         self.handle_step_result(now, clock, from, result, effects);
@@ -193,7 +204,7 @@ impl Repair {
     ) {
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
         let (Some(outstanding), Some(session)) = (&mut pair.outstanding, &mut pair.session) else { return };
-        if outstanding.id != id || !std::mem::take(&mut outstanding.local) {
+        if outstanding.id != id || !std::mem::take(&mut outstanding.is_local_pending) {
             return;
         }
         let result = output.map_or(Err(RepairError::Storage), |output| session.on_local_output(output));
@@ -205,12 +216,12 @@ impl Repair {
         now: MonoMicros,
         clock: Hlc,
         peer: NodeId,
-        result: Result<Option<Next>, RepairError>,
+        result: Result<Option<NextAction>, RepairError>,
         effects: &mut Vec<RepairEffect>,
     ) {
         match result {
-            Ok(Some(Next::Run { local, remote })) => self.start_step(now, peer, local, remote, effects),
-            Ok(_) => self.advance(now, clock, peer, effects),
+            Ok(Some(NextAction::Run { local, remote })) => self.start_step(now, peer, local, remote, effects),
+            Ok(_) => self.advance_session(now, clock, peer, effects),
             Err(error) => self.end_session(now, peer, Some(error), effects),
         }
     }
@@ -228,18 +239,18 @@ impl Repair {
         pair.outstanding = None;
         let stats = session.stats;
         let mut unfinished = session.into_unfinished();
-        unfinished.intersect(&pair.shared);
-        pair.requested.union_with(&unfinished);
+        unfinished.intersect(&pair.shared_slots);
+        pair.requested_slots.union_with(&unfinished);
         if let Some(error) = error {
             pair.back_off(now);
-            pair.error = Some(error);
+            pair.last_error = Some(error);
             if error == RepairError::TimedOut {
                 pair.portion_keys_max = (pair.portion_keys_max / 4).max(PORTION_KEYS_MIN);
             }
             self.totals.failed += 1;
         } else {
-            pair.completed += 1;
-            pair.error = None;
+            pair.completed_sessions += 1;
+            pair.last_error = None;
             pair.portion_keys_max = (pair.portion_keys_max * 2).min(PORTION_KEYS_MAX);
             self.totals.completed += 1;
             self.save_at = now;
@@ -248,9 +259,9 @@ impl Repair {
         effects.push(RepairEffect::SessionEnded { peer, stats, error });
     }
 
-    fn end_timed_out(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
+    fn abort_timed_out_work(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
         let is_timed_out = |outstanding: &OutstandingStep| {
-            (outstanding.local || outstanding.remote) && now >= outstanding.deadline
+            (outstanding.is_local_pending || outstanding.is_remote_pending) && now >= outstanding.deadline
         };
         let timed_out: Vec<NodeId> = self
             .pairs
@@ -275,7 +286,7 @@ impl Repair {
         for (&slot, mark) in self.marks.iter().filter(|(slot, _)| self.own_slots.contains(**slot)) {
             let others = self.ring.replicas(slot).iter().filter(|&&other| other != self.config.node);
             let unverified: Vec<NodeId> =
-                others.copied().filter(|&other| self.verified.get(slot, other) <= mark.seen).collect();
+                others.copied().filter(|&other| self.verified.get(slot, other) <= mark.seen_hlc).collect();
             if unverified.is_empty() {
                 repaired.push((slot, mark.clock));
                 continue;
@@ -286,7 +297,7 @@ impl Repair {
             for peer in unverified {
                 let is_in_progress = self.pairs.get(&peer).and_then(|pair| pair.session.as_ref());
                 let is_in_progress = is_in_progress
-                    .is_some_and(|session| session.started > mark.seen_at && session.covers(slot));
+                    .is_some_and(|session| session.started_at > mark.seen_at && session.covers(slot));
                 if !is_in_progress {
                     requested.entry(peer).or_default().insert(slot);
                 }
@@ -310,16 +321,16 @@ impl Repair {
     }
 
     pub(super) fn is_up(&self, node: NodeId) -> bool {
-        node == self.config.node || self.up.contains(&node)
+        node == self.config.node || self.live_peers.contains(&node)
     }
 
-    fn save(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
-        if !self.needs_save || self.saving.is_some() || now < self.save_at {
+    fn save_if_due(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
+        if !self.needs_save || self.saving_verified.is_some() || now < self.save_at {
             return;
         }
         self.needs_save = false;
         self.save_at = now + SAVE_INTERVAL;
         effects.push(RepairEffect::Save(self.verified.encode()));
-        self.saving = Some(self.verified.clone());
+        self.saving_verified = Some(self.verified.clone());
     }
 }

@@ -28,7 +28,7 @@ pub(super) struct ServeQueue {
 
 impl ServeQueue {
     /// Whether steps are waiting for the rate limiter, as opposed to the concurrency limit.
-    pub(super) fn is_waiting(&self) -> bool {
+    pub(super) fn is_throttled(&self) -> bool {
         !self.waiting.is_empty() && self.running < RUNNING_MAX
     }
 
@@ -67,7 +67,7 @@ impl Repair {
             return self.send(from, &RepairMessage::Rejected { id, reason }, effects);
         }
         self.serve_queue.waiting.push_back((from, id, work));
-        self.serve(now, clock, effects);
+        self.serve_queued_steps(now, clock, effects);
     }
 
     /// Authorizes a request. Only another replica of a slot may read its rows. Any member may send rows and
@@ -83,19 +83,24 @@ impl Repair {
             | RepairWork::Elements(_)
             | RepairWork::Fetch(_) => {
                 let pair = self.pairs.get(&from);
-                pair.is_some_and(|pair| work.is_within_slots(|run| pair.shared.contains_run(run)))
+                pair.is_some_and(|pair| work.is_within_slots(|run| pair.shared_slots.contains_run(run)))
             }
         }
     }
 
     /// Starts queued steps, within the rate and concurrency limits.
-    pub(super) fn serve(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
+    pub(super) fn serve_queued_steps(
+        &mut self,
+        now: MonoMicros,
+        clock: Hlc,
+        effects: &mut Vec<RepairEffect>,
+    ) {
         while self.serve_queue.running < RUNNING_MAX
             && !self.serve_queue.waiting.is_empty()
             && self.rate_limiter.has_tokens(now)
             && let Some((peer, id, work)) = self.serve_queue.waiting.pop_front()
         {
-            self.rate_limiter.charge_records(work.records());
+            self.rate_limiter.charge_records(work.record_count());
             if let RepairWork::Digests(splits) = &work {
                 self.rate_limiter.charge_subranges(splits.iter().map(|split| usize::from(split.parts)).sum());
             }

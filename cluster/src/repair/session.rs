@@ -16,18 +16,18 @@ use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{BucketDigests, ElementId, Hlc, Slot, SlotRun, SlotSet};
 
 use super::block_order::{BLOCK_SLOTS, BlockOrder};
-use super::compare::{Batch, Task, batches, difference, split_at_page_end, task};
+use super::compare::{Batch, RangeTask, batches, difference, split_at_page_end, task_for};
 use super::message::RepairRejection;
 use super::rate_limiter::RateLimiter;
-use super::transfer::{Transfers, remaining_requests};
+use super::transfer::{TransferQueue, remaining_requests};
 use super::work::{
-    ElementsRequest, KEYS_MAX, KeyEntry, KeyRecord, KeyRequest, LargeKey, RepairWork, Split, WorkOutput,
-    count_keys, count_rows,
+    ElementsRequest, KeyEntry, KeyRecord, KeyRequest, LISTED_KEYS_MAX, LargeKey, RepairWork, Split,
+    WorkOutput, count_keys, count_rows,
 };
 use crate::time::MonoMicros;
 
 /// Number of slots in the first portion. A portion never spans blocks.
-const PORTION_SLOTS_FIRST: usize = 256;
+const FIRST_PORTION_SLOTS: usize = 256;
 /// Approximate number of keys per portion, which bounds the rehashing in one step on either side. Reduced
 /// after a timeout.
 pub(super) const PORTION_KEYS_MAX: u64 = 1 << 16;
@@ -70,7 +70,7 @@ pub struct TransferStats {
 
 /// The next action of a session.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Next {
+pub(super) enum NextAction {
     /// Wait for an outstanding result.
     Wait,
     /// Wait for the rate limiter.
@@ -120,7 +120,7 @@ enum PendingStep {
     /// Both sides compute the bucket digests of a large collection.
     BucketDigests {
         key: LargeKey,
-        first: Option<BucketDigests>,
+        other_side_digests: Option<BucketDigests>,
     },
     Elements(ElementsRequest),
     Fetch {
@@ -149,11 +149,11 @@ struct Portion {
     clock: Hlc,
     peer_clock: Option<Hlc>,
     /// A stack of pending batches.
-    todo: Vec<Batch>,
-    pulls: Transfers,
-    pushes: Transfers,
+    pending_batches: Vec<Batch>,
+    pulls: TransferQueue,
+    pushes: TransferQueue,
     /// A stack of large collections that differ.
-    large: Vec<LargeKey>,
+    large_keys: Vec<LargeKey>,
     /// Pending transfers of the current large collection; `true` means a pull.
     elements: Vec<(ElementsRequest, bool)>,
     keys: u64,
@@ -165,15 +165,15 @@ pub(super) struct RepairSession {
     /// Slots not yet assigned to a portion.
     remaining: SlotSet,
     block_order: BlockOrder,
-    random: fastrand::Rng,
-    total: usize,
+    rng: fastrand::Rng,
+    total_slots: usize,
     portion: Option<Portion>,
     portion_slots: usize,
     portion_keys_max: u64,
     step: PendingStep,
     process_id: Option<u64>,
     pub(super) stats: TransferStats,
-    pub(super) started: MonoMicros,
+    pub(super) started_at: MonoMicros,
 }
 
 impl RepairSession {
@@ -182,29 +182,29 @@ impl RepairSession {
     pub(super) fn new(
         slots: SlotSet,
         block_order: BlockOrder,
-        random: fastrand::Rng,
+        rng: fastrand::Rng,
         portion_keys_max: u64,
         now: MonoMicros,
     ) -> RepairSession {
         RepairSession {
-            total: slots.len(),
+            total_slots: slots.len(),
             remaining: slots,
             block_order,
-            random,
+            rng,
             portion: None,
-            portion_slots: PORTION_SLOTS_FIRST,
+            portion_slots: FIRST_PORTION_SLOTS,
             portion_keys_max,
             step: PendingStep::Idle,
             process_id: None,
             stats: TransferStats::default(),
-            started: now,
+            started_at: now,
         }
     }
 
     /// The number of completed slots, and the total.
     pub(super) fn progress(&self) -> (usize, usize) {
         let in_progress = self.portion.as_ref().map_or(0, |portion| portion.slots.len());
-        (self.total - self.remaining.len() - in_progress, self.total)
+        (self.total_slots - self.remaining.len() - in_progress, self.total_slots)
     }
 
     /// Whether the session has yet to complete `slot`.
@@ -229,44 +229,44 @@ impl RepairSession {
 
     /// Returns the next action, or `Wait` if a step is outstanding. `clock` is this node's hybrid logical
     /// clock.
-    pub(super) fn next(&mut self, now: MonoMicros, clock: Hlc, rate_limiter: &mut RateLimiter) -> Next {
+    pub(super) fn next(&mut self, now: MonoMicros, clock: Hlc, rate_limiter: &mut RateLimiter) -> NextAction {
         if !matches!(self.step, PendingStep::Idle) {
-            return Next::Wait;
+            return NextAction::Wait;
         }
         if !rate_limiter.has_tokens(now) {
-            return Next::Throttled;
+            return NextAction::Throttled;
         }
         if self.portion.is_none() {
             self.portion = self.next_portion(clock);
         }
-        let Some(portion) = &mut self.portion else { return Next::Done };
+        let Some(portion) = &mut self.portion else { return NextAction::Done };
         if let Some((requests, is_second_round)) = portion.pulls.take() {
             rate_limiter.charge_records(count_keys(&requests));
             let remote = Some(RepairWork::Fetch(requests.clone()));
             self.step = PendingStep::Fetch { requests, is_second_round };
-            return Next::Run { local: None, remote };
+            return NextAction::Run { local: None, remote };
         }
         if let Some((requests, is_second_round)) = portion.pushes.take() {
             rate_limiter.charge_records(count_keys(&requests));
             let local = Some(RepairWork::Fetch(requests.clone()));
             self.step = PendingStep::Load { requests, is_second_round };
-            return Next::Run { local, remote: None };
+            return NextAction::Run { local, remote: None };
         }
         if let Some((request, is_pull)) = portion.elements.pop() {
             rate_limiter.charge_records(1);
             let work = Some(RepairWork::Elements(request.clone()));
             self.step = PendingStep::Elements(request);
             let (local, remote) = if is_pull { (None, work) } else { (work, None) };
-            return Next::Run { local, remote };
+            return NextAction::Run { local, remote };
         }
-        if let Some(key) = portion.large.pop() {
-            self.step = PendingStep::BucketDigests { key, first: None };
-            return Next::Run {
+        if let Some(key) = portion.large_keys.pop() {
+            self.step = PendingStep::BucketDigests { key, other_side_digests: None };
+            return NextAction::Run {
                 local: Some(RepairWork::BucketDigests(key)),
                 remote: Some(RepairWork::BucketDigests(key)),
             };
         }
-        match portion.todo.pop() {
+        match portion.pending_batches.pop() {
             Some(Batch::Split(splits)) => self.compare(splits, rate_limiter),
             Some(Batch::List(ranges, keys)) => self.list(ranges, keys, rate_limiter),
             None => self.finish_portion(),
@@ -279,38 +279,48 @@ impl RepairSession {
         if slots.is_empty() {
             return None;
         }
-        let whole = |run: SlotRun| Task::Split(Split { range: run.prefixes(), parts: 1 });
-        let todo = batches(slots.runs().into_iter().map(whole));
-        let (pulls, pushes) = (Transfers::default(), Transfers::default());
-        let (large, elements) = (Vec::new(), Vec::new());
-        Some(Portion { slots, clock, peer_clock: None, todo, pulls, pushes, large, elements, keys: 0 })
+        let unsplit = |run: SlotRun| RangeTask::Split(Split { range: run.prefixes(), parts: 1 });
+        let pending_batches = batches(slots.runs().into_iter().map(unsplit));
+        let (pulls, pushes) = (TransferQueue::default(), TransferQueue::default());
+        let (large_keys, elements) = (Vec::new(), Vec::new());
+        Some(Portion {
+            slots,
+            clock,
+            peer_clock: None,
+            pending_batches,
+            pulls,
+            pushes,
+            large_keys,
+            elements,
+            keys: 0,
+        })
     }
 
-    fn compare(&mut self, splits: Vec<Split>, rate_limiter: &mut RateLimiter) -> Next {
+    fn compare(&mut self, splits: Vec<Split>, rate_limiter: &mut RateLimiter) -> NextAction {
         let parts = splits.iter().map(|split| usize::from(split.parts)).sum();
         rate_limiter.charge_subranges(parts);
         self.stats.ranges_compared += parts as u64;
         let work = RepairWork::Digests(splits.clone());
         self.step = PendingStep::Digests { splits, ours: None, theirs: None };
-        Next::Run { local: Some(work.clone()), remote: Some(work) }
+        NextAction::Run { local: Some(work.clone()), remote: Some(work) }
     }
 
-    fn list(&mut self, ranges: Vec<PrefixRange>, keys: u64, rate_limiter: &mut RateLimiter) -> Next {
-        rate_limiter.charge_keys(KEYS_MAX.min(usize::try_from(keys).unwrap_or(KEYS_MAX)));
+    fn list(&mut self, ranges: Vec<PrefixRange>, keys: u64, rate_limiter: &mut RateLimiter) -> NextAction {
+        rate_limiter.charge_keys(LISTED_KEYS_MAX.min(usize::try_from(keys).unwrap_or(LISTED_KEYS_MAX)));
         let local = Some(RepairWork::Keys(ranges.clone()));
         self.step = PendingStep::ListLocal { ranges };
-        Next::Run { local, remote: None }
+        NextAction::Run { local, remote: None }
     }
 
-    fn finish_portion(&mut self) -> Next {
+    fn finish_portion(&mut self) -> NextAction {
         let (Some(portion), Some(process_id)) = (self.portion.take(), self.process_id) else {
-            return Next::Wait;
+            return NextAction::Wait;
         };
-        let keys = (portion.keys / portion.slots.len() as u64).max(1);
-        let slots = usize::try_from(self.portion_keys_max / keys).unwrap_or(BLOCK_SLOTS);
+        let keys_per_slot = (portion.keys / portion.slots.len() as u64).max(1);
+        let slots = usize::try_from(self.portion_keys_max / keys_per_slot).unwrap_or(BLOCK_SLOTS);
         self.portion_slots = slots.clamp(1, BLOCK_SLOTS);
         let clock = portion.peer_clock.unwrap_or_default().min(portion.clock);
-        Next::Verified { runs: portion.slots.runs(), clock, process_id }
+        NextAction::Verified { runs: portion.slots.runs(), clock, process_id }
     }
 
     /// Handles a reply from the peer. `clock` is the peer's clock before it read its rows, and `process_id`
@@ -320,7 +330,7 @@ impl RepairSession {
         process_id: u64,
         clock: Hlc,
         output: WorkOutput,
-    ) -> Result<Option<Next>, RepairError> {
+    ) -> Result<Option<NextAction>, RepairError> {
         if *self.process_id.get_or_insert(process_id) != process_id {
             return Err(RepairError::PeerLost);
         }
@@ -344,10 +354,13 @@ impl RepairSession {
                 }
                 let local = Some(RepairWork::Keys(covered.clone()));
                 self.step = PendingStep::ListAgain { ranges: covered, theirs: lists };
-                Ok(Some(Next::Run { local, remote: None }))
+                Ok(Some(NextAction::Run { local, remote: None }))
             }
-            (PendingStep::BucketDigests { key, first }, WorkOutput::BucketDigests(bucket_digests)) => {
-                self.on_bucket_digests(key, first, bucket_digests, false);
+            (
+                PendingStep::BucketDigests { key, other_side_digests },
+                WorkOutput::BucketDigests(bucket_digests),
+            ) => {
+                self.on_bucket_digests(key, other_side_digests, bucket_digests, false);
                 Ok(None)
             }
             (PendingStep::Elements(request), WorkOutput::Elements { entry, next }) => {
@@ -372,7 +385,7 @@ impl RepairSession {
     }
 
     /// Handles a result from the local store.
-    pub(super) fn on_local_output(&mut self, output: WorkOutput) -> Result<Option<Next>, RepairError> {
+    pub(super) fn on_local_output(&mut self, output: WorkOutput) -> Result<Option<NextAction>, RepairError> {
         match (std::mem::replace(&mut self.step, PendingStep::Idle), output) {
             (PendingStep::Digests { splits, theirs, .. }, WorkOutput::Digests(ours)) => {
                 self.on_digests(splits, Some(ours), theirs)
@@ -382,7 +395,7 @@ impl RepairSession {
                 self.requeue(rest);
                 let remote = Some(RepairWork::Keys(covered.clone()));
                 self.step = PendingStep::ListRemote { ranges: covered, ours: lists };
-                Ok(Some(Next::Run { local: None, remote }))
+                Ok(Some(NextAction::Run { local: None, remote }))
             }
             (PendingStep::ListAgain { ranges, theirs }, WorkOutput::Keys { lists, next }) => {
                 if let Some(next) = next {
@@ -395,8 +408,11 @@ impl RepairSession {
                 }
                 Ok(None)
             }
-            (PendingStep::BucketDigests { key, first }, WorkOutput::BucketDigests(bucket_digests)) => {
-                self.on_bucket_digests(key, first, bucket_digests, true);
+            (
+                PendingStep::BucketDigests { key, other_side_digests },
+                WorkOutput::BucketDigests(bucket_digests),
+            ) => {
+                self.on_bucket_digests(key, other_side_digests, bucket_digests, true);
                 Ok(None)
             }
             (PendingStep::Elements(request), WorkOutput::Elements { entry, next }) => {
@@ -421,7 +437,11 @@ impl RepairSession {
     }
 
     /// Merges the records that the peer sent into the local store.
-    fn store(&mut self, entries: Vec<KeyRecord>, is_second_round: bool) -> Result<Option<Next>, RepairError> {
+    fn store(
+        &mut self,
+        entries: Vec<KeyRecord>,
+        is_second_round: bool,
+    ) -> Result<Option<NextAction>, RepairError> {
         let Some(portion) = self.portion.as_ref().filter(|_| !entries.is_empty()) else { return Ok(None) };
         if !entries.iter().all(|entry| portion.slots.contains(entry.key().slot())) {
             return Err(RepairError::UnexpectedResponse);
@@ -429,18 +449,18 @@ impl RepairSession {
         self.stats.rows_pulled += count_rows(&entries);
         let local = Some(RepairWork::Merge(entries.clone()));
         self.step = PendingStep::Store { entries, is_second_round };
-        Ok(Some(Next::Run { local, remote: None }))
+        Ok(Some(NextAction::Run { local, remote: None }))
     }
 
     /// Sends locally read records to the peer to merge.
-    fn send(&mut self, entries: Vec<KeyRecord>, is_second_round: bool) -> Option<Next> {
+    fn send(&mut self, entries: Vec<KeyRecord>, is_second_round: bool) -> Option<NextAction> {
         if entries.is_empty() {
             return None;
         }
         self.stats.rows_pushed += count_rows(&entries);
         self.step =
             PendingStep::Send { requests: entries.iter().map(KeyRecord::request).collect(), is_second_round };
-        Some(Next::Run { local: None, remote: Some(RepairWork::Merge(entries)) })
+        Some(NextAction::Run { local: None, remote: Some(RepairWork::Merge(entries)) })
     }
 
     /// Handles one side's bucket digests for `key`. `other_side_digests` holds those of the other side, if
@@ -448,19 +468,22 @@ impl RepairSession {
     fn on_bucket_digests(
         &mut self,
         key: LargeKey,
-        first: Option<BucketDigests>,
+        other_side_digests: Option<BucketDigests>,
         bucket_digests: BucketDigests,
         is_local: bool,
     ) {
-        let (Some(first), Some(portion)) = (first, &mut self.portion) else {
-            return self.step = PendingStep::BucketDigests { key, first: Some(bucket_digests) };
+        let (Some(other_side_digests), Some(portion)) = (other_side_digests, &mut self.portion) else {
+            return self.step = PendingStep::BucketDigests { key, other_side_digests: Some(bucket_digests) };
         };
         // The side with fewer elements sends first. Otherwise it would send back everything that it had just
         // received.
-        let has_fewer = (bucket_digests.0.len() < first.0.len()) == is_local;
-        let request =
-            ElementsRequest { key, differing_buckets: first.diff(&bucket_digests), from: ElementId::FIRST };
-        portion.elements = vec![(request.clone(), has_fewer), (request, !has_fewer)];
+        let is_local_smaller = (bucket_digests.0.len() < other_side_digests.0.len()) == is_local;
+        let request = ElementsRequest {
+            key,
+            differing_buckets: other_side_digests.diff(&bucket_digests),
+            from: ElementId::FIRST,
+        };
+        portion.elements = vec![(request.clone(), is_local_smaller), (request, !is_local_smaller)];
     }
 
     /// Queues the elements that did not fit in the page as the next transfer.
@@ -485,7 +508,7 @@ impl RepairSession {
         splits: Vec<Split>,
         ours: Option<Vec<RangeDigest>>,
         theirs: Option<Vec<RangeDigest>>,
-    ) -> Result<Option<Next>, RepairError> {
+    ) -> Result<Option<NextAction>, RepairError> {
         let (Some(ours), Some(theirs)) = (&ours, &theirs) else {
             self.step = PendingStep::Digests { splits, ours, theirs };
             return Ok(None);
@@ -501,10 +524,10 @@ impl RepairSession {
             portion.keys = keys.fold(portion.keys, u64::saturating_add);
         }
         let tasks = parts.into_iter().zip(ours).zip(theirs);
-        let tasks = tasks.filter_map(|((range, &ours), &theirs)| task(range, ours, theirs));
+        let tasks = tasks.filter_map(|((range, &ours), &theirs)| task_for(range, ours, theirs));
         let mut batches = batches(tasks);
-        self.random.shuffle(&mut batches);
-        portion.todo.extend(batches);
+        self.rng.shuffle(&mut batches);
+        portion.pending_batches.extend(batches);
         Ok(None)
     }
 
@@ -513,15 +536,15 @@ impl RepairSession {
         if let Some(portion) = &mut self.portion {
             portion.pulls.add(difference.pull);
             portion.pushes.add(difference.push);
-            portion.large.extend(difference.large);
+            portion.large_keys.extend(difference.large);
         }
     }
 
     /// Queues the ranges that did not fit in the page to be listed next.
     fn requeue(&mut self, ranges: Vec<PrefixRange>) {
         if let Some(portion) = &mut self.portion {
-            let tasks = ranges.into_iter().map(|range| Task::List(range, KEYS_MAX as u64));
-            portion.todo.extend(batches(tasks).into_iter().rev());
+            let tasks = ranges.into_iter().map(|range| RangeTask::List(range, LISTED_KEYS_MAX as u64));
+            portion.pending_batches.extend(batches(tasks).into_iter().rev());
         }
     }
 }

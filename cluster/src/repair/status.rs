@@ -108,32 +108,32 @@ impl RepairStatus {
 impl Repair {
     /// Returns a snapshot of the state. Scans every slot, so do not call it many times per second.
     pub fn status(&self, now: MonoMicros) -> RepairStatus {
-        let ms = |since: MonoMicros| now.micros_since(since) / 1_000;
+        let ms_since = |since: MonoMicros| now.micros_since(since) / 1_000;
         let mut totals = self.totals;
         let mut pairs = Vec::new();
-        for (&peer, pair) in self.pairs.iter().filter(|(_, pair)| !pair.shared.is_empty()) {
+        for (&peer, pair) in self.pairs.iter().filter(|(_, pair)| !pair.shared_slots.is_empty()) {
             let state = match &pair.session {
                 Some(session) => {
                     let (done, total) = session.progress();
                     totals.add(&session.stats);
-                    let (stats, elapsed_ms) = (session.stats, ms(session.started));
+                    let (stats, elapsed_ms) = (session.stats, ms_since(session.started_at));
                     PairState::Running { done, total, stats, elapsed_ms }
                 }
                 None if !pair.is_up => PairState::Down,
-                None if !pair.requested.is_empty() => PairState::Waiting,
+                None if !pair.requested_slots.is_empty() => PairState::Waiting,
                 None => PairState::Idle,
             };
             pairs.push(PairStatus {
                 peer,
                 is_initiator: pair.is_initiator,
-                slots: pair.shared.len(),
-                requested_slots: pair.requested.len(),
+                slots: pair.shared_slots.len(),
+                requested_slots: pair.requested_slots.len(),
                 state,
-                completed: pair.completed,
+                completed: pair.completed_sessions,
                 failures: pair.failures,
-                error: pair.error,
-                verified_ms_ago: pair.verified_at.map(ms),
-                oldest: self.verified.oldest(peer, &pair.shared).unwrap_or_default(),
+                error: pair.last_error,
+                verified_ms_ago: pair.verified_at.map(ms_since),
+                oldest: self.verified.oldest(peer, &pair.shared_slots).unwrap_or_default(),
             });
         }
         RepairStatus { pairs, totals, marked: self.marks.len(), waiting: self.serve_queue.waiting_count() }

@@ -11,11 +11,11 @@ use super::work::{KeyRecord, KeyRequest, PageEnd, RECORDS_MAX};
 /// the receiver reports that it has rows that the sender lacks, the key is sent back in the second round.
 /// There is no third round.
 #[derive(Debug, Default)]
-pub(super) struct Transfers {
+pub(super) struct TransferQueue {
     requests: VecDeque<(KeyRequest, bool)>,
 }
 
-impl Transfers {
+impl TransferQueue {
     /// Adds keys of the first round.
     pub(super) fn add(&mut self, requests: impl IntoIterator<Item = KeyRequest>) {
         self.requests.extend(requests.into_iter().map(|request| (request, false)));
@@ -64,11 +64,11 @@ pub(super) fn remaining_requests(
         split_at_page_end(&requests.iter().map(|request| request.range).collect::<Vec<PrefixRange>>(), next);
     // Ranges do not overlap, except that consecutive requests may name different keys of the same range.
     let rest = requests.iter().flat_map(|request| {
-        let left: Vec<u64> = request.hashes.iter().copied().filter(|hash| !found.contains(hash)).collect();
+        let missing: Vec<u64> = request.hashes.iter().copied().filter(|hash| !found.contains(hash)).collect();
         let is_within =
             |range: &&PrefixRange| request.range.from <= range.from && range.end == request.range.end;
         let range = ranges.iter().find(is_within).copied();
-        range.filter(|_| !left.is_empty()).map(|range| KeyRequest::new(range, left))
+        range.filter(|_| !missing.is_empty()).map(|range| KeyRequest::new(range, missing))
     });
     rest.collect()
 }

@@ -45,17 +45,17 @@ pub struct VerifiedTimes(BTreeMap<NodeId, Vec<(SlotRun, Hlc)>>);
 impl VerifiedTimes {
     /// Records that `runs` are in sync with `peer` as of `clock`.
     pub fn record(&mut self, peer: NodeId, runs: &[SlotRun], clock: Hlc) {
-        let known = self.0.entry(peer).or_default();
+        let peer_runs = self.0.entry(peer).or_default();
         for &run in runs {
-            raise(known, run, clock);
+            raise(peer_runs, run, clock);
         }
     }
 
     /// The verified time of `slot` with `peer`; [`Hlc::ZERO`] if never verified.
     pub fn get(&self, slot: Slot, peer: NodeId) -> Hlc {
         let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
-        let at = runs.partition_point(|(run, _)| run.last < slot);
-        runs.get(at).filter(|(run, _)| run.first <= slot).map_or(Hlc::ZERO, |&(_, clock)| clock)
+        let index = runs.partition_point(|(run, _)| run.last < slot);
+        runs.get(index).filter(|(run, _)| run.first <= slot).map_or(Hlc::ZERO, |&(_, clock)| clock)
     }
 
     /// The verified times of `slot` with its other replicas; `None` if `node` is not a replica of it.
@@ -66,7 +66,7 @@ impl VerifiedTimes {
     }
 
     /// The slots that are verified with `peer` as of `clock` or later.
-    pub fn since(&self, peer: NodeId, clock: Hlc) -> SlotSet {
+    pub fn slots_verified_since(&self, peer: NodeId, clock: Hlc) -> SlotSet {
         let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
         let recent = runs.iter().filter(|(_, time)| *time >= clock);
         SlotSet::of(&recent.map(|&(run, _)| run).collect::<Vec<SlotRun>>())
@@ -75,7 +75,7 @@ impl VerifiedTimes {
     /// The oldest verified time with `peer` among `slots`, and its slot.
     pub fn oldest(&self, peer: NodeId, slots: &SlotSet) -> Option<(Hlc, Slot)> {
         let mut unverified = slots.clone();
-        unverified.subtract(&self.since(peer, Hlc::ZERO));
+        unverified.subtract(&self.slots_verified_since(peer, Hlc::ZERO));
         if let Some(slot) = unverified.iter().next() {
             return Some((Hlc::ZERO, slot));
         }
@@ -93,7 +93,7 @@ impl VerifiedTimes {
                 runs.iter().flat_map(|&(run, clock)| run.iter().map(move |slot| (slot, clock)))
             {
                 if ring.is_replica(node, slot) && ring.is_replica(peer, slot) {
-                    push(&mut retained, u32::from(slot), u32::from(slot), clock);
+                    push_run(&mut retained, u32::from(slot), u32::from(slot), clock);
                 }
             }
             *runs = retained;
@@ -145,27 +145,27 @@ fn raise(runs: &mut Vec<(SlotRun, Hlc)>, run: SlotRun, clock: Hlc) {
     // The first slot of the run that is not in `raised` yet.
     let mut next = first;
     let mut raised = Vec::with_capacity(runs.len() + 2);
-    for (own, known) in std::mem::take(runs) {
-        let (own_first, own_last) = (u32::from(own.first), u32::from(own.last));
-        if own_first < first {
-            push(&mut raised, own_first, own_last.min(first - 1), known);
+    for (existing, existing_time) in std::mem::take(runs) {
+        let (existing_first, existing_last) = (u32::from(existing.first), u32::from(existing.last));
+        if existing_first < first {
+            push_run(&mut raised, existing_first, existing_last.min(first - 1), existing_time);
         }
-        if own_last >= first && next <= last {
-            if next < own_first {
-                push(&mut raised, next, last.min(own_first - 1), clock);
-                next = own_first;
+        if existing_last >= first && next <= last {
+            if next < existing_first {
+                push_run(&mut raised, next, last.min(existing_first - 1), clock);
+                next = existing_first;
             }
-            push(&mut raised, next, last.min(own_last), known.max(clock));
-            next = next.max(last.min(own_last) + 1);
+            push_run(&mut raised, next, last.min(existing_last), existing_time.max(clock));
+            next = next.max(last.min(existing_last) + 1);
         }
-        push(&mut raised, own_first.max(last + 1), own_last, known);
+        push_run(&mut raised, existing_first.max(last + 1), existing_last, existing_time);
     }
-    push(&mut raised, next, last, clock);
+    push_run(&mut raised, next, last, clock);
     *runs = raised;
 }
 
 /// Appends the run `first..=last`, unless it is empty.
-fn push(runs: &mut Vec<(SlotRun, Hlc)>, first: u32, last: u32, clock: Hlc) {
+fn push_run(runs: &mut Vec<(SlotRun, Hlc)>, first: u32, last: u32, clock: Hlc) {
     let (Ok(first), Ok(last)) = (Slot::try_from(first), Slot::try_from(last)) else { return };
     if first > last {
         return;
@@ -187,9 +187,9 @@ mod tests {
         SlotRun { first, last }
     }
 
-    fn ring(nodes: u64, factor: usize) -> Ring {
+    fn ring(nodes: u64, replication_factor: usize) -> Ring {
         let member = |id| RingMember::new(NodeId(id), 8);
-        Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), factor)
+        Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), replication_factor)
     }
 
     proptest! {
@@ -222,7 +222,7 @@ mod tests {
                 prop_assert_eq!(verified.get(slot, peer), known(slot), "{}", slot);
             }
             let recent: Vec<Slot> = model.iter().filter(|(_, time)| **time >= Hlc(cutoff)).map(|(slot, _)| *slot).collect();
-            prop_assert_eq!(verified.since(peer, Hlc(cutoff)).iter().collect::<Vec<_>>(), recent);
+            prop_assert_eq!(verified.slots_verified_since(peer, Hlc(cutoff)).iter().collect::<Vec<_>>(), recent);
             let slots = SlotSet::of(&[run(10, 30)]);
             let oldest = slots.iter().map(|slot| (known(slot), slot)).min();
             prop_assert_eq!(verified.oldest(peer, &slots), oldest);

@@ -17,9 +17,9 @@ pub(super) const PARTS_MAX: u8 = 16;
 pub(super) const LISTS_MAX: usize = 128;
 /// Soft limit on the keys listed in one step: a list never ends between two keys with the same prefix (ring
 /// position).
-pub(super) const KEYS_MAX: usize = 512;
+pub(super) const LISTED_KEYS_MAX: usize = 512;
 /// Hard limit on the keys accepted in a peer's list. Few keys share a prefix unless they were crafted to.
-pub(super) const KEYS_ACCEPTED_MAX: usize = 64 * KEYS_MAX;
+pub(super) const KEYS_ACCEPTED_MAX: usize = 64 * LISTED_KEYS_MAX;
 /// Maximum number of records sent in one step.
 pub(super) const RECORDS_MAX: usize = 256;
 /// Maximum number of slots marked in one step.
@@ -199,7 +199,7 @@ impl RepairWork {
                 let parts: Vec<PrefixRange> = splits.iter().flat_map(|split| split.iter()).collect();
                 store.digests(&parts).map(WorkOutput::Digests)
             }
-            RepairWork::Keys(ranges) => keys(store.inner(), ranges),
+            RepairWork::Keys(ranges) => list_keys(store.inner(), ranges),
             RepairWork::BucketDigests(key) => {
                 bucket_digests(store.inner(), *key).map(WorkOutput::BucketDigests)
             }
@@ -230,7 +230,7 @@ impl RepairWork {
     }
 
     /// Number of records that the step sends or stores.
-    pub(super) fn records(&self) -> usize {
+    pub(super) fn record_count(&self) -> usize {
         match self {
             RepairWork::BucketDigests(_) | RepairWork::Elements(_) => 1,
             RepairWork::Fetch(requests) => count_keys(requests),
@@ -253,18 +253,18 @@ fn single_slot(slot: Slot) -> SlotRun {
     SlotRun { first: slot, last: slot }
 }
 
-fn keys(store: &Store, ranges: &[PrefixRange]) -> Result<WorkOutput, StorageError> {
-    let (mut lists, mut left) = (Vec::new(), KEYS_MAX);
+fn list_keys(store: &Store, ranges: &[PrefixRange]) -> Result<WorkOutput, StorageError> {
+    let (mut lists, mut remaining) = (Vec::new(), LISTED_KEYS_MAX);
     for (index, &range) in (0..).zip(ranges) {
-        if left == 0 {
+        if remaining == 0 {
             return Ok(WorkOutput::Keys { lists, next: Some(PageEnd { index, prefix: range.from }) });
         }
-        let page = store.key_states(range, left)?;
-        left = left.saturating_sub(page.states.len());
+        let page = store.key_states(range, remaining)?;
+        remaining = remaining.saturating_sub(page.states.len());
         let mut list: Vec<KeyEntry> = page.states.iter().map(KeyEntry::of).collect();
         list.sort_unstable_by_key(|entry| entry.hash);
         // Only crafted keys share a prefix in such numbers. Those with the highest hashes are not compared.
-        list.truncate(KEYS_ACCEPTED_MAX - KEYS_MAX);
+        list.truncate(KEYS_ACCEPTED_MAX - LISTED_KEYS_MAX);
         lists.push(list);
         if let Some(prefix) = page.next {
             return Ok(WorkOutput::Keys { lists, next: Some(PageEnd { index, prefix }) });
@@ -274,12 +274,12 @@ fn keys(store: &Store, ranges: &[PrefixRange]) -> Result<WorkOutput, StorageErro
 }
 
 fn bucket_digests(store: &Store, LargeKey { range, hash }: LargeKey) -> Result<BucketDigests, StorageError> {
-    let name = store.name_of(range, hash)?;
+    let name = store.find_key_by_hash(range, hash)?;
     name.map_or(Ok(BucketDigests(vec![0])), |(db, key)| store.bucket_digests(KeyRef::new(db, &key)))
 }
 
 fn elements(store: &Store, request: &ElementsRequest) -> Result<WorkOutput, StorageError> {
-    let Some((db, key)) = store.name_of(request.key.range, request.key.hash)? else {
+    let Some((db, key)) = store.find_key_by_hash(request.key.range, request.key.hash)? else {
         return Ok(WorkOutput::Elements { entry: None, next: None });
     };
     let ElementsPage { record, next } = store.elements_page(
@@ -292,19 +292,19 @@ fn elements(store: &Store, request: &ElementsRequest) -> Result<WorkOutput, Stor
 }
 
 fn fetch(store: &Store, requests: &[KeyRequest]) -> Result<WorkOutput, StorageError> {
-    let (mut entries, mut left) = (Vec::new(), BYTES_MAX);
+    let (mut entries, mut remaining) = (Vec::new(), BYTES_MAX);
     for (index, request) in (0..).zip(requests) {
-        if left == 0 {
+        if remaining == 0 {
             return Ok(WorkOutput::Records {
                 entries,
                 next: Some(PageEnd { index, prefix: request.range.from }),
             });
         }
-        let page = store.records_of(request.range, &request.hashes, left)?;
+        let page = store.records_of(request.range, &request.hashes, remaining)?;
         let found = page.entries.into_iter().map(|(db, key, record)| KeyRecord { db, key, record });
         // If two keys have the same hash, both are returned.
         for entry in found.take(RECORDS_MAX - entries.len().min(RECORDS_MAX)) {
-            left = left.saturating_sub(entry.bytes());
+            remaining = remaining.saturating_sub(entry.bytes());
             entries.push(entry);
         }
         if let Some(prefix) = page.next {
@@ -328,17 +328,17 @@ fn merge(store: &impl ReplicaStore, entries: &[KeyRecord]) -> Result<Vec<u16>, S
             true,
         )),
     };
-    let own: Vec<(Record, bool)> = entries.iter().map(read).collect::<Result<_, StorageError>>()?;
+    let local: Vec<(Record, bool)> = entries.iter().map(read).collect::<Result<_, StorageError>>()?;
     let mut rows: Vec<Row<'_>> = Vec::new();
     let mut with_extra_rows = Vec::new();
-    for ((index, entry), (own, is_large)) in (0..).zip(entries).zip(&own) {
-        rows.extend(entry.record.rows_missing_in(own, entry.key()));
-        if *is_large || own.rows_missing_in(&entry.record, entry.key()).next().is_some() {
+    for ((index, entry), (local, is_large)) in (0..).zip(entries).zip(&local) {
+        rows.extend(entry.record.rows_missing_in(local, entry.key()));
+        if *is_large || local.rows_missing_in(&entry.record, entry.key()).next().is_some() {
             with_extra_rows.push(index);
         }
     }
     if !rows.is_empty() {
-        store.store(&rows)?;
+        store.store_rows(&rows)?;
     }
     Ok(with_extra_rows)
 }

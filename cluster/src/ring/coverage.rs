@@ -85,9 +85,9 @@ mod tests {
 
     #[test]
     fn availability_differs_per_slot_in_a_larger_ring() {
-        let (one, two) = (coverage(6, &[2]), coverage(6, &[2, 3]));
-        assert!(one.is_complete() && !one.tolerates_one_failure() && one.redundant > 0);
-        assert!(two.minority > 0 && two.ok > 0 && two.lost == 0);
-        assert_eq!(two.ok + two.minority, u32::from(SLOTS));
+        let (one_down, two_down) = (coverage(6, &[2]), coverage(6, &[2, 3]));
+        assert!(one_down.is_complete() && !one_down.tolerates_one_failure() && one_down.redundant > 0);
+        assert!(two_down.minority > 0 && two_down.ok > 0 && two_down.lost == 0);
+        assert_eq!(two_down.ok + two_down.minority, u32::from(SLOTS));
     }
 }

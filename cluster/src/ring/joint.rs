@@ -28,14 +28,15 @@ impl Ring {
             spans: Vec::new(),
             list_len: self.list_len.min(next.list_len),
         };
-        let mut numbers = BTreeMap::new();
+        let mut list_indexes = BTreeMap::new();
         for slot in 0..SLOTS {
-            let pair = |ring: &Ring| ring.list_index.get(usize::from(slot)).copied();
-            let number = *numbers.entry((pair(self), pair(next))).or_insert_with(|| {
-                let (list, masks) = join(self.replicas(slot), next.replicas(slot));
-                joint.add_list(&list, masks)
-            });
-            joint.list_index.push(number);
+            let list_index_in = |ring: &Ring| ring.list_index.get(usize::from(slot)).copied();
+            let index =
+                *list_indexes.entry((list_index_in(self), list_index_in(next))).or_insert_with(|| {
+                    let (list, masks) = join(self.replicas(slot), next.replicas(slot));
+                    joint.add_list(&list, masks)
+                });
+            joint.list_index.push(index);
         }
         joint
     }
@@ -64,8 +65,8 @@ fn join(old: &[NodeId], new: &[NodeId]) -> (Vec<NodeId>, OwnerMasks) {
     let added = new.iter().filter(|node| !old.contains(node));
     let list: Vec<NodeId> = old.iter().chain(added).copied().take(PREFERENCE_LIST_LEN_MAX).collect();
     let is_new = |&(_, node): &(usize, &NodeId)| new.contains(node);
-    let in_new = list.iter().enumerate().filter(is_new).fold(0, |masks, (index, _)| masks | bit(index));
-    (list, OwnerMasks { old: prefix_mask(old.len()), new: in_new })
+    let new_mask = list.iter().enumerate().filter(is_new).fold(0, |mask, (index, _)| mask | bit(index));
+    (list, OwnerMasks { old: prefix_mask(old.len()), new: new_mask })
 }
 
 #[cfg(test)]

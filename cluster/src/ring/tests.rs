@@ -116,29 +116,29 @@ fn slot_placement_matches_its_pinned_hash() {
     let ring = Ring::build(&fixed, 3);
     let bytes: Vec<u8> =
         (0..SLOTS).flat_map(|slot| ring.replicas(slot).iter().flat_map(|n| n.0.to_le_bytes())).collect();
-    assert_eq!(murmur3_128(&bytes), PINNED, "{:#034x}", murmur3_128(&bytes));
+    assert_eq!(murmur3_128(&bytes), PINNED_HASH, "{:#034x}", murmur3_128(&bytes));
 }
 
-const PINNED: u128 = 0xe372_87f8_9718_2441_7983_5664_9830_8bf3;
+const PINNED_HASH: u128 = 0xe372_87f8_9718_2441_7983_5664_9830_8bf3;
 
 #[test]
 fn replicas_are_spread_over_as_many_racks_as_possible() {
-    let three = Ring::build(&members_in_racks(5, 9, 3), 3);
-    let two = Ring::build(&members_in_racks(5, 8, 2), 3);
+    let three_racks = Ring::build(&members_in_racks(5, 9, 3), 3);
+    let two_racks = Ring::build(&members_in_racks(5, 8, 2), 3);
     let rack_of = |all: &[RingMember], node: NodeId| all.iter().find(|m| m.id == node).unwrap().rack.clone();
     for slot in 0..SLOTS {
         let racks: BTreeSet<_> =
-            three.replicas(slot).iter().map(|&n| rack_of(&members_in_racks(5, 9, 3), n)).collect();
+            three_racks.replicas(slot).iter().map(|&n| rack_of(&members_in_racks(5, 9, 3), n)).collect();
         assert_eq!(racks.len(), 3);
         let racks: BTreeSet<_> =
-            two.replicas(slot).iter().map(|&n| rack_of(&members_in_racks(5, 8, 2), n)).collect();
+            two_racks.replicas(slot).iter().map(|&n| rack_of(&members_in_racks(5, 8, 2), n)).collect();
         assert_eq!(racks.len(), 2);
-        assert_eq!(two.replicas(slot).len(), 3);
+        assert_eq!(two_racks.replicas(slot).len(), 3);
     }
 }
 
 #[test]
-fn ownership_adds_up() {
+fn ownership_sums_to_the_whole_ring() {
     let ring = Ring::build(&members(6, 7), 3);
     let all: Vec<Ownership> = ring.members().iter().map(|&node| ring.ownership(node)).collect();
     assert_eq!(all.iter().map(|o| o.primary_slots).sum::<u32>(), u32::from(SLOTS));
@@ -177,10 +177,10 @@ proptest! {
     }
 
     #[test]
-    fn joining_or_leaving_moves_only_the_slots_of_that_node(seed: u64, count in 1u64..12, rf in 1usize..5) {
+    fn joining_or_leaving_moves_only_the_slots_of_that_node(seed: u64, count in 1u64..12, replication_factor in 1usize..5) {
         let all = members(seed, count + 1);
         let (joined, before) = all.split_last().unwrap();
-        let (small, large) = (Ring::build(before, rf), Ring::build(&all, rf));
+        let (small, large) = (Ring::build(before, replication_factor), Ring::build(&all, replication_factor));
         let mut moved = 0usize;
         for slot in 0..SLOTS {
             let retained: Vec<NodeId> =

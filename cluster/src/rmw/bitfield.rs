@@ -56,35 +56,36 @@ const STEP_BYTES: usize = 20;
 
 impl BitField {
     /// Reads the field from `string`. Bits past the end read as zeros.
-    pub fn get(self, text: &[u8]) -> i64 {
-        to_i64(self.of_window(self.window(text) << (self.offset % 8)))
+    pub fn get(self, string: &[u8]) -> i64 {
+        to_i64(self.decode_window(self.window(string) << (self.offset % 8)))
     }
 
     /// Like [`BitField::get`], but for a string that may be stored in chunks.
-    pub fn get_of(self, text: ChunkedString<'_>) -> i64 {
-        let (first, end) = self.bytes();
-        BitField { offset: self.offset % 8, ..self }.get(&text.get(first..end))
+    pub fn get_chunked(self, string: ChunkedString<'_>) -> i64 {
+        let (first, end) = self.byte_range();
+        BitField { offset: self.offset % 8, ..self }.get(&string.get(first..end))
     }
 
     /// The 16 bytes that start at the field's first byte. The widest field spans nine of them.
-    fn window(self, text: &[u8]) -> i128 {
+    fn window(self, string: &[u8]) -> i128 {
         let mut window = [0; 16];
-        let from = usize::try_from(self.offset / 8).ok().and_then(|at| text.get(at..)).unwrap_or_default();
+        let from = usize::try_from(self.offset / 8).ok().and_then(|at| string.get(at..)).unwrap_or_default();
         window.iter_mut().zip(from).for_each(|(to, byte)| *to = *byte);
         i128::from_be_bytes(window)
     }
 
     /// Interprets the leading bits of `window` as a value of this field.
-    fn of_window(self, window: i128) -> i128 {
+    fn decode_window(self, window: i128) -> i128 {
         let unused = 128 - u32::from(self.bits);
         if self.is_signed { window >> unused } else { (window.cast_unsigned() >> unused).cast_signed() }
     }
 
-    fn set(self, text: &mut [u8], value: i128) {
+    fn set(self, string: &mut [u8], value: i128) {
         let shift = 128 - u32::from(self.bits) - u32::try_from(self.offset % 8).unwrap_or_default();
         let mask = ((1 << self.bits) - 1) << shift;
-        let window = (self.window(text) & !mask) | ((value << shift) & mask);
-        let to = usize::try_from(self.offset / 8).ok().and_then(|at| text.get_mut(at..)).unwrap_or_default();
+        let window = (self.window(string) & !mask) | ((value << shift) & mask);
+        let to =
+            usize::try_from(self.offset / 8).ok().and_then(|at| string.get_mut(at..)).unwrap_or_default();
         to.iter_mut().zip(window.to_be_bytes()).for_each(|(to, byte)| *to = byte);
     }
 
@@ -95,14 +96,14 @@ impl BitField {
         let (min, max) = (if self.is_signed { -(1 << width) } else { 0 }, (1 << width) - 1);
         match overflow {
             _ if (min..=max).contains(&value) => Some(value),
-            Overflow::Wrap => Some(self.of_window(value << (128 - u32::from(self.bits)))),
+            Overflow::Wrap => Some(self.decode_window(value << (128 - u32::from(self.bits)))),
             Overflow::Saturate => Some(value.clamp(min, max)),
             Overflow::Fail => None,
         }
     }
 
     /// The start and the exclusive end of the bytes that the field occupies.
-    fn bytes(self) -> (usize, usize) {
+    fn byte_range(self) -> (usize, usize) {
         let at = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         (at(self.offset / 8), at(self.offset.saturating_add(u64::from(self.bits)).div_ceil(8)))
     }
@@ -134,9 +135,9 @@ impl BitStep {
 
     /// Runs the subcommand on `string`, which must contain the whole field if it is written. Returns `None` if
     /// the result overflows under [`Overflow::Fail`].
-    fn run(self, text: &mut [u8]) -> Option<i64> {
+    fn run(self, string: &mut [u8]) -> Option<i64> {
         let BitStep { field, action, overflow, operand } = self;
-        let old = field.get(text);
+        let old = field.get(string);
         let new = match action {
             BitAction::Get => return Some(old),
             BitAction::Add => i128::from(old) + i128::from(operand),
@@ -145,13 +146,13 @@ impl BitStep {
             BitAction::Set => i128::from(operand),
         };
         let new = field.fit(new, overflow)?;
-        field.set(text, new);
+        field.set(string, new);
         Some(if action == BitAction::Set { old } else { to_i64(new) })
     }
 }
 
 /// Decodes a sequence of subcommands. Returns `None` if `bytes` is malformed.
-pub(super) fn steps(bytes: &[u8]) -> Option<Vec<BitStep>> {
+pub(super) fn decode_steps(bytes: &[u8]) -> Option<Vec<BitStep>> {
     let (steps, rest) = bytes.as_chunks();
     rest.is_empty().then(|| steps.iter().map(BitStep::decode).collect())?
 }
@@ -159,12 +160,12 @@ pub(super) fn steps(bytes: &[u8]) -> Option<Vec<BitStep>> {
 /// BITFIELD. Pads the string with zeros to cover every written field, even if that write fails on overflow.
 pub(super) fn run(string: &StringEditor<'_>, steps: &[BitStep]) -> Result<RmwEffect, RmwError> {
     let written = steps.iter().filter(|step| step.action != BitAction::Get);
-    let length_min = written.map(|step| step.field.bytes().1).max().unwrap_or(0);
+    let length_min = written.map(|step| step.field.byte_range().1).max().unwrap_or(0);
     check_length(length_min, STRING_BYTES_MAX)?;
     let length = length_min.max(string.len());
-    let ranges = steps.iter().map(|step| step.field.bytes());
+    let ranges = steps.iter().map(|step| step.field.byte_range());
     let ranges: Vec<_> = ranges.map(|(start, end)| start.min(length)..end.min(length)).collect();
-    let (row, replies) = string.change_ranges(&ranges, |bytes, locate| {
+    let (row, replies) = string.edit_ranges(&ranges, |bytes, locate| {
         let run = |(step, range): (&BitStep, &Range<usize>)| {
             // A field beyond the end of the string is only read, and reads as zeros.
             let start = if range.is_empty() { bytes.len() } else { locate(range.start) };
@@ -210,9 +211,9 @@ mod tests {
     #[test]
     fn an_overflowing_field_wraps_saturates_or_fails() {
         let run = |is_signed, overflow, operand| {
-            let mut text = vec![if is_signed { 0x7f } else { 0xff }];
-            let reply = step(field(is_signed, 8, 0), BitAction::Add, overflow, operand).run(&mut text);
-            (reply, text[0])
+            let mut string = vec![if is_signed { 0x7f } else { 0xff }];
+            let reply = step(field(is_signed, 8, 0), BitAction::Add, overflow, operand).run(&mut string);
+            (reply, string[0])
         };
         assert_eq!(run(false, Overflow::Wrap, 2), (Some(1), 1));
         assert_eq!(run(false, Overflow::Saturate, 2), (Some(255), 255));
@@ -225,10 +226,10 @@ mod tests {
     }
 
     #[test]
-    fn a_negative_number_is_set_as_redis_sets_it() {
+    fn setting_a_negative_number_matches_redis() {
         let set = |is_signed, overflow| {
-            let mut text = vec![0];
-            step(field(is_signed, 8, 0), BitAction::Set, overflow, -2).run(&mut text).map(|_| text[0])
+            let mut string = vec![0];
+            step(field(is_signed, 8, 0), BitAction::Set, overflow, -2).run(&mut string).map(|_| string[0])
         };
         assert_eq!([set(false, Overflow::Wrap), set(false, Overflow::Saturate)], [Some(254), Some(255)]);
         assert_eq!([set(false, Overflow::Fail), set(true, Overflow::Fail)], [None, Some(254)]);
@@ -237,27 +238,27 @@ mod tests {
     proptest! {
         /// A field's value equals its bits read one by one, and writing it leaves all other bits unchanged.
         #[test]
-        fn fields_agree_with_single_bits(start in prop::collection::vec(any::<u8>(), 20), step in any_step()) {
-            let bits = |text: &[u8]| -> Vec<bool> {
-                text.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1 == 1)).collect()
+        fn fields_match_a_bit_by_bit_model(start in prop::collection::vec(any::<u8>(), 20), step in any_step()) {
+            let bits = |string: &[u8]| -> Vec<bool> {
+                string.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1 == 1)).collect()
             };
-            let number = |text: &[u8]| {
+            let number = |string: &[u8]| {
                 let first = usize::try_from(step.field.offset).unwrap();
                 let width = usize::from(step.field.bits);
-                let field_bits = &bits(text)[first..first + width];
+                let field_bits = &bits(string)[first..first + width];
                 let unsigned = field_bits.iter().fold(0i128, |sum, bit| sum * 2 + i128::from(*bit));
                 unsigned - if step.field.is_signed && field_bits[0] { 1 << width } else { 0 }
             };
-            let mut text = start.clone();
-            let reply = step.run(&mut text);
-            prop_assert_eq!(i128::from(step.field.get(&text)), number(&text));
+            let mut string = start.clone();
+            let reply = step.run(&mut string);
+            prop_assert_eq!(i128::from(step.field.get(&string)), number(&string));
             match (reply, step.action) {
-                (None, _) => prop_assert_eq!(&text, &start),
-                (Some(reply), BitAction::Add) => prop_assert_eq!(i128::from(reply), number(&text)),
+                (None, _) => prop_assert_eq!(&string, &start),
+                (Some(reply), BitAction::Add) => prop_assert_eq!(i128::from(reply), number(&string)),
                 (Some(reply), _) => prop_assert_eq!(i128::from(reply), number(&start)),
             }
             let field_bits = step.field.offset..step.field.offset + u64::from(step.field.bits);
-            for (at, (old, new)) in bits(&start).into_iter().zip(bits(&text)).enumerate() {
+            for (at, (old, new)) in bits(&start).into_iter().zip(bits(&string)).enumerate() {
                 prop_assert!(old == new || field_bits.contains(&(at as u64)));
             }
         }
@@ -266,9 +267,9 @@ mod tests {
         fn steps_round_trip(expected in prop::collection::vec(any_step(), 0..5)) {
             let mut wire = Vec::new();
             expected.iter().for_each(|step| step.encode(&mut wire));
-            prop_assert_eq!(steps(&wire), Some(expected));
+            prop_assert_eq!(decode_steps(&wire), Some(expected));
             wire.push(0);
-            prop_assert_eq!(steps(&wire), None);
+            prop_assert_eq!(decode_steps(&wire), None);
         }
     }
 }

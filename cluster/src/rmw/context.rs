@@ -19,7 +19,7 @@ use gyre_storage::{Hlc, KeyRef, Record, Version};
 
 const FORMAT: u8 = 1;
 /// The size of the format, the key tag and the checksum.
-const HEAD_BYTES: usize = 13;
+const HEADER_BYTES: usize = 13;
 /// Maximum length of a token. It is enough for a version vector with the maximum number of actors.
 pub const TOKEN_BYTES_MAX: usize = 24 * 1024;
 
@@ -59,7 +59,7 @@ impl CausalContext {
     }
 
     /// The greatest timestamp in the context.
-    pub fn newest(&self) -> Hlc {
+    pub fn newest_hlc(&self) -> Hlc {
         self.base.hlc.max(Hlc(self.seen.newest()))
     }
 
@@ -87,20 +87,20 @@ impl CausalContext {
 
     /// Encodes the context as a token for `key` in the cluster with ID `cluster_id`. The empty context has an
     /// empty token.
-    pub fn token(&self, cluster: u128, key: KeyRef<'_>) -> String {
+    pub fn token(&self, cluster_id: u128, key: KeyRef<'_>) -> String {
         if self.is_empty() {
             return String::new();
         }
         let mut context = Vec::new();
         self.encode(&mut context);
         let tag = key_tag(key);
-        let checksum = checksum(cluster, tag, &context);
+        let checksum = checksum(cluster_id, tag, &context);
         let bytes = [&[FORMAT][..], &tag.to_le_bytes(), &checksum.to_le_bytes(), &context].concat();
         BASE64_URL_SAFE_NO_PAD.encode(bytes)
     }
 
     /// Decodes a token, and checks that this cluster issued it for `key`.
-    pub fn of_token(token: &[u8], cluster: u128, key: KeyRef<'_>) -> Result<CausalContext, BadContext> {
+    pub fn from_token(token: &[u8], cluster_id: u128, key: KeyRef<'_>) -> Result<CausalContext, BadContext> {
         if token.is_empty() {
             return Ok(CausalContext::default());
         }
@@ -109,13 +109,13 @@ impl CausalContext {
         }
         // The decoder rejects padding and trailing bits, so each context has exactly one token.
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).map_err(|_| BadContext::Corrupt)?;
-        let (head, context) = bytes.split_first_chunk::<HEAD_BYTES>().ok_or(BadContext::Corrupt)?;
-        let [format, a, b, c, d, checksum_bytes @ ..] = *head;
+        let (header, context) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(BadContext::Corrupt)?;
+        let [format, a, b, c, d, checksum_bytes @ ..] = *header;
         if format != FORMAT {
             return Err(BadContext::UnknownFormat);
         }
         let tag = u32::from_le_bytes([a, b, c, d]);
-        if u64::from_le_bytes(checksum_bytes) != checksum(cluster, tag, context) {
+        if u64::from_le_bytes(checksum_bytes) != checksum(cluster_id, tag, context) {
             return Err(BadContext::Corrupt);
         }
         if tag != key_tag(key) {
@@ -136,8 +136,8 @@ fn key_tag(key: KeyRef<'_>) -> u32 {
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "truncating a hash is intended")]
-fn checksum(cluster: u128, tag: u32, context: &[u8]) -> u64 {
-    murmur3_128(&[&cluster.to_le_bytes(), &tag.to_le_bytes()[..], &[FORMAT], context].concat()) as u64
+fn checksum(cluster_id: u128, tag: u32, context: &[u8]) -> u64 {
+    murmur3_128(&[&cluster_id.to_le_bytes(), &tag.to_le_bytes()[..], &[FORMAT], context].concat()) as u64
 }
 
 #[cfg(test)]
@@ -159,7 +159,7 @@ mod tests {
     fn a_token_is_accepted_for_its_key_only() {
         let key = KeyRef::new(0, b"cart");
         let token = context(2).token(CLUSTER, key);
-        let read = |cluster, key| CausalContext::of_token(token.as_bytes(), cluster, key);
+        let read = |cluster_id, key| CausalContext::from_token(token.as_bytes(), cluster_id, key);
         assert_eq!(read(CLUSTER, key), Ok(context(2)));
         assert_eq!(read(CLUSTER, KeyRef::new(0, b"cart2")), Err(BadContext::WrongKey));
         assert_eq!(read(CLUSTER, KeyRef::new(1, b"cart")), Err(BadContext::WrongKey));
@@ -171,7 +171,7 @@ mod tests {
     fn an_empty_context_is_the_empty_token() {
         let key = KeyRef::new(0, b"cart");
         assert_eq!(CausalContext::default().token(CLUSTER, key), "");
-        assert_eq!(CausalContext::of_token(b"", CLUSTER, key), Ok(CausalContext::default()));
+        assert_eq!(CausalContext::from_token(b"", CLUSTER, key), Ok(CausalContext::default()));
         assert!(CausalContext::of(&Record::ABSENT).is_empty());
     }
 
@@ -181,9 +181,9 @@ mod tests {
         let largest = context(gyre_storage::siblings::ACTORS_MAX as u64);
         let token = largest.token(CLUSTER, key);
         assert!(token.len() <= TOKEN_BYTES_MAX);
-        assert_eq!(CausalContext::of_token(token.as_bytes(), CLUSTER, key), Ok(largest));
+        assert_eq!(CausalContext::from_token(token.as_bytes(), CLUSTER, key), Ok(largest));
         let longer = vec![b'A'; TOKEN_BYTES_MAX + 1];
-        assert_eq!(CausalContext::of_token(&longer, CLUSTER, key), Err(BadContext::Corrupt));
+        assert_eq!(CausalContext::from_token(&longer, CLUSTER, key), Err(BadContext::Corrupt));
     }
 
     #[test]
@@ -192,7 +192,7 @@ mod tests {
         let mut bytes = BASE64_URL_SAFE_NO_PAD.decode(context(1).token(CLUSTER, key).as_bytes()).unwrap();
         bytes[0] = 2;
         let token = BASE64_URL_SAFE_NO_PAD.encode(&bytes);
-        let read = CausalContext::of_token(token.as_bytes(), CLUSTER, key);
+        let read = CausalContext::from_token(token.as_bytes(), CLUSTER, key);
         assert_eq!(read, Err(BadContext::UnknownFormat));
     }
 
@@ -204,17 +204,17 @@ mod tests {
             let at = at.index(token.len());
             let mut other = token.clone();
             other[at] = byte;
-            let read = CausalContext::of_token(&other, CLUSTER, key);
+            let read = CausalContext::from_token(&other, CLUSTER, key);
             prop_assert_eq!(read.is_ok(), other == token);
-            prop_assert!(at == 0 || CausalContext::of_token(&token[..at], CLUSTER, key).is_err());
+            prop_assert!(at == 0 || CausalContext::from_token(&token[..at], CLUSTER, key).is_err());
         }
 
         #[test]
         fn arbitrary_bytes_are_rejected_without_panicking(bytes in prop::collection::vec(any::<u8>(), 1..80)) {
             let key = KeyRef::new(0, b"cart");
-            prop_assert!(CausalContext::of_token(&bytes, CLUSTER, key).is_err());
+            prop_assert!(CausalContext::from_token(&bytes, CLUSTER, key).is_err());
             let text = BASE64_URL_SAFE_NO_PAD.encode(&bytes);
-            prop_assert!(CausalContext::of_token(text.as_bytes(), CLUSTER, key).is_err());
+            prop_assert!(CausalContext::from_token(text.as_bytes(), CLUSTER, key).is_err());
             if let Ok(context) = CausalContext::decode(&bytes) {
                 let mut encoded = Vec::new();
                 context.encode(&mut encoded);

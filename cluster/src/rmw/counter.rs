@@ -15,7 +15,7 @@ pub(super) fn add_all(
     now: UnixMillis,
     actor: u64,
 ) -> (Option<NewRow>, Vec<Result<RmwReply, RmwError>>) {
-    let mut value = match current(record, now) {
+    let mut value = match current_value(record, now) {
         Err(error) => return (None, vec![Err(error); deltas.len()]),
         Ok(current) => current,
     };
@@ -26,11 +26,11 @@ pub(super) fn add_all(
         Ok(RmwReply::Integer(value))
     });
     let replies = replies.collect();
-    (has_succeeded.then(|| sum(record, now, actor, (value, total_delta))), replies)
+    (has_succeeded.then(|| increment_row(record, now, actor, (value, total_delta))), replies)
 }
 
 /// The key's current value as an integer, or 0 if the key does not exist.
-fn current(record: &Record, now: UnixMillis) -> Result<i64, RmwError> {
+fn current_value(record: &Record, now: UnixMillis) -> Result<i64, RmwError> {
     match record.view(now) {
         None => Ok(0),
         Some(ValueView::Integer(number)) => Ok(number),
@@ -40,16 +40,16 @@ fn current(record: &Record, now: UnixMillis) -> Result<i64, RmwError> {
 }
 
 /// The row that increments `record` by `delta`, to `value`.
-fn sum(record: &Record, now: UnixMillis, actor: u64, (value, delta): (i64, i64)) -> NewRow {
+fn increment_row(record: &Record, now: UnixMillis, actor: u64, (value, delta): (i64, i64)) -> NewRow {
     if record.has_siblings() || record.has_expired(now) {
         let expiry = record.expiry(now);
         let text = value.to_string().into_bytes();
         return NewRow::register(text, None, expiry, now);
     }
     let base = record.base();
-    let own = record.active_counters().find(|cell| cell.actor == actor);
+    let own_cell = record.active_counters().find(|cell| cell.actor == actor);
     // This actor's sum may wrap even if the value does not: the other actors' sums compensate, modulo 2^64.
-    let sum = own.map_or(0, |cell| cell.sum).wrapping_add(delta);
+    let sum = own_cell.map_or(0, |cell| cell.sum).wrapping_add(delta);
     NewRow { cell: Cell::Counter { actor }, body: NewBody::Counter { base, sum }, expiry: None }
 }
 

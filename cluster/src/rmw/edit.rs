@@ -25,12 +25,12 @@ pub(super) struct StringEditor<'a> {
 }
 
 impl<'a> StringEditor<'a> {
-    pub(super) fn of(record: &'a Record, now: UnixMillis) -> StringEditor<'a> {
+    pub(super) fn new(record: &'a Record, now: UnixMillis) -> StringEditor<'a> {
         let exists = record.is_live(now);
         let is_absent = !exists && !record.has_siblings();
         let text = record.text(now).or_else(|| is_absent.then(ChunkedString::default));
         let is_short = text.is_none_or(|text| text.len() <= UNCHUNKED_BYTES_MAX);
-        let live = if is_short { LiveValue::of(record, now) } else { None };
+        let live = if is_short { LiveValue::from_record(record, now) } else { None };
         StringEditor { record, text, live, exists, now }
     }
 
@@ -41,12 +41,12 @@ impl<'a> StringEditor<'a> {
 
     /// Calls `write` on the bytes in `range`, after padding the string with zeros if it is too short. Returns
     /// the row that records the edit, if anything changed, and the result of `write`.
-    pub(super) fn change<R>(
+    pub(super) fn edit<R>(
         &self,
         range: Range<usize>,
         write: impl FnOnce(&mut [u8]) -> R,
     ) -> (Option<NewRow>, R) {
-        self.change_ranges(std::slice::from_ref(&range), |bytes, locate| {
+        self.edit_ranges(std::slice::from_ref(&range), |bytes, locate| {
             let start = locate(range.start);
             write(bytes.get_mut(start..start + range.len()).unwrap_or_default())
         })
@@ -55,15 +55,15 @@ impl<'a> StringEditor<'a> {
     /// Like [`StringEditor::edit`], but for several ranges, at a cost that does not depend on the gaps
     /// between them. `write` receives a buffer in which each range is contiguous, and a function from an
     /// offset in the string to its index in the buffer.
-    pub(super) fn change_ranges<R>(
+    pub(super) fn edit_ranges<R>(
         &self,
         ranges: &[Range<usize>],
         write: impl FnOnce(&mut [u8], &dyn Fn(usize) -> usize) -> R,
     ) -> (Option<NewRow>, R) {
         let length = ranges.iter().map(|range| range.end).fold(self.len(), usize::max);
         if let Some(text) = self.text.filter(|_| length > UNCHUNKED_BYTES_MAX) {
-            let (patch, result) = self.change_chunks(&text, length, ranges, write);
-            return (patch.map(elements::of_patch), result);
+            let (patch, result) = self.edit_chunks(&text, length, ranges, write);
+            return (patch.map(elements::row_from_patch), result);
         }
         let live = self.live.as_ref();
         let current = live.map_or(&[][..], |live| &live.value);
@@ -71,12 +71,15 @@ impl<'a> StringEditor<'a> {
         string.extend_from_slice(current);
         string.resize(length, 0);
         let result = write(&mut string, &|offset| offset);
-        let is_same = live.is_none_or(LiveValue::is_raw) && string == current;
-        ((!is_same).then(|| LiveValue::with_value(live, string, Some(StringEncoding::Raw), self.now)), result)
+        let is_unchanged = live.is_none_or(LiveValue::is_raw) && string == current;
+        (
+            (!is_unchanged).then(|| LiveValue::with_value(live, string, Some(StringEncoding::Raw), self.now)),
+            result,
+        )
     }
 
     /// Edits the chunks that `ranges` touch. The string is `length` bytes long afterward.
-    fn change_chunks<R>(
+    fn edit_chunks<R>(
         &self,
         text: &ChunkedString<'_>,
         length: usize,
@@ -103,11 +106,11 @@ impl<'a> StringEditor<'a> {
         // Missing chunks read as zeros, so only the changed chunks and the last one need to be written.
         let (mut patch, mut is_changed) = (Patch::default(), false);
         for (&index, chunk) in indexes.iter().zip(bytes.chunks(CHUNK_BYTES)) {
-            let (is_new, is_last) = (*old(index) != *chunk, index * CHUNK_BYTES + chunk.len() == length);
-            if is_last || is_new {
+            let (is_modified, is_last) = (*old(index) != *chunk, index * CHUNK_BYTES + chunk.len() == length);
+            if is_last || is_modified {
                 patch.put(ElementId::chunk(index), b"", chunk);
             }
-            is_changed |= is_new;
+            is_changed |= is_modified;
         }
         if !is_changed {
             return (None, result);
@@ -117,14 +120,14 @@ impl<'a> StringEditor<'a> {
         } else if self.exists && !text.is_in_chunks() {
             // Split the rest of the string into chunks. Their version is just above the register's, so a
             // concurrent edit by another node supersedes them and is not lost.
-            let changed = patch.ids();
+            let changed_ids = patch.ids();
             let Version { hlc, node } = self.record.base();
             patch.set_version(Version { hlc, node: node.saturating_add(1) });
             patch.put(ElementId::REWRITTEN, b"", b"");
             let old = text.get(0..text.len());
             let is_retained = |(index, chunk): &(usize, &[u8])| {
                 let is_last = index * CHUNK_BYTES + chunk.len() == old.len();
-                !changed.contains(&ElementId::chunk(*index))
+                !changed_ids.contains(&ElementId::chunk(*index))
                     && (is_last || chunk.iter().any(|byte| *byte != 0))
             };
             let retained = old.chunks(CHUNK_BYTES).enumerate().filter(is_retained);
@@ -151,7 +154,7 @@ pub(super) fn set_range(
     bytes_max: u64,
 ) -> Result<RmwEffect, RmwError> {
     if value.is_empty() {
-        return Ok(RmwEffect::none(length_reply(string.len())));
+        return Ok(RmwEffect::reply_only(length_reply(string.len())));
     }
     overwrite(string, usize::try_from(offset).unwrap_or(usize::MAX), value, bytes_max)
 }
@@ -164,17 +167,17 @@ fn overwrite(
 ) -> Result<RmwEffect, RmwError> {
     let end = start.saturating_add(value.len());
     check_length(end, bytes_max)?;
-    let (row, ()) = string.change(start..end, |bytes| bytes.copy_from_slice(value));
+    let (row, ()) = string.edit(start..end, |bytes| bytes.copy_from_slice(value));
     Ok(RmwEffect { row, reply: length_reply(string.len().max(end)), sibling_alert: None })
 }
 
 /// SETBIT grows the string with zero bytes to reach the bit, and creates the key even for a zero bit.
 pub(super) fn set_bit(string: &StringEditor<'_>, offset: u64, bit: bool) -> Result<RmwEffect, RmwError> {
-    let at = usize::try_from(offset >> 3).unwrap_or(usize::MAX);
-    let end = at.saturating_add(1);
+    let byte_index = usize::try_from(offset >> 3).unwrap_or(usize::MAX);
+    let end = byte_index.saturating_add(1);
     check_length(end, STRING_BYTES_MAX)?;
     let mask = 0x80u8 >> (offset & 7);
-    let (row, old) = string.change(at..end, |bytes| {
+    let (row, old) = string.edit(byte_index..end, |bytes| {
         bytes.first_mut().is_some_and(|byte| {
             let old = *byte & mask != 0;
             *byte = if bit { *byte | mask } else { *byte & !mask };
@@ -211,7 +214,7 @@ mod tests {
         let Some(row) = apply(rmw, record, now, 1).unwrap().row else { return (record.clone(), 0) };
         let bytes = if let NewBody::Value(bytes, _) = &row.body { bytes.len() } else { 0 };
         let version = Version { hlc: Hlc(hlc), node: 1 };
-        (record.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), version))), bytes)
+        (record.merge(&Record::from_row(&row.to_row(KeyRef::new(0, b"k"), version))), bytes)
     }
 
     fn string(bytes: &[u8], hlc: u64) -> Record {
@@ -269,7 +272,7 @@ mod tests {
                     Step::Set => {
                         (model, expiry) = (vec![2; LENGTH], None);
                         let (value, expiry) = (&model[..], ExpiryChange::Clear);
-                        Rmw::Set { value, form: None, condition: SetCondition::Always, expiry, get: false }
+                        Rmw::Set { value, encoding: None, condition: SetCondition::Always, expiry, get: false }
                     }
                     Step::Append(value) => {
                         model.extend_from_slice(value);
@@ -346,9 +349,9 @@ mod tests {
             Rmw::Append { value: b"other", bytes_max: u64::MAX },
             Rmw::Expire { at: UnixMillis(2_000), condition: ExpireCondition::Always },
         ];
-        let new = string(&[1; LENGTH], 1);
-        let (changed, _) = after(&new, &Rmw::SetBit { offset: 0, bit: true }, 2);
-        for common in [new, changed.clone()] {
+        let unchunked = string(&[1; LENGTH], 1);
+        let (chunked, _) = after(&unchunked, &Rmw::SetBit { offset: 0, bit: true }, 2);
+        for common in [unchunked, chunked.clone()] {
             let sides = [0, 1, 2].map(|side| after(&common, &rmws[side], 3 + side as u64).0);
             let merged = sides[0].merge(&sides[1]).merge(&sides[2]);
             assert_eq!(merged, sides[2].merge(&sides[1]).merge(&sides[0]));
@@ -359,16 +362,16 @@ mod tests {
             );
         }
         // One side edits the chunked string while the other overwrites it or, further below, deletes it.
-        let (other, _) = after(&changed, &rmws[1], 4);
-        let merged = changed.merge(&string(&[2; LENGTH], 3)).merge(&other);
+        let (appended, _) = after(&chunked, &rmws[1], 4);
+        let merged = chunked.merge(&string(&[2; LENGTH], 3)).merge(&appended);
         let expected =
             [vec![2; LENGTH / CHUNK_BYTES * CHUNK_BYTES], vec![1; LENGTH % CHUNK_BYTES], b"other".to_vec()];
         assert!(visible(&merged) == expected.concat());
         let (merged, _) = after(&merged, &Rmw::Append { value: b"!", bytes_max: u64::MAX }, 5);
         assert!(visible(&merged) == [&expected.concat()[..], b"!"].concat());
         let deleted = Record::from_register(Version { hlc: Hlc(3), node: 1 }, None, None);
-        let left = visible(&changed.merge(&deleted).merge(&other));
-        assert!(left.ends_with(b"other") && left[..CHUNK_BYTES].iter().all(|byte| *byte == 0));
+        let remaining = visible(&chunked.merge(&deleted).merge(&appended));
+        assert!(remaining.ends_with(b"other") && remaining[..CHUNK_BYTES].iter().all(|byte| *byte == 0));
     }
 
     #[test]
@@ -385,25 +388,29 @@ mod tests {
     fn chunks_expire_with_their_string() {
         let version = |hlc| Version { hlc: Hlc(hlc), node: 1 };
         let string = Record::from_register(version(1), Some(UnixMillis(2_000)), Some(&[1; LENGTH]));
-        let (changed, _) = after(&string, &Rmw::SetBit { offset: 0, bit: true }, 2);
-        assert_eq!((changed.expiry(NOW), changed.kind(NOW)), (Some(UnixMillis(2_000)), None));
-        let late = UnixMillis(2_000);
-        assert!(!changed.is_live(late) && changed.view(late).is_none());
+        let (chunked, _) = after(&string, &Rmw::SetBit { offset: 0, bit: true }, 2);
+        assert_eq!((chunked.expiry(NOW), chunked.kind(NOW)), (Some(UnixMillis(2_000)), None));
+        let after_expiry = UnixMillis(2_000);
+        assert!(!chunked.is_live(after_expiry) && chunked.view(after_expiry).is_none());
         let mut add = Vec::new();
         super::super::put_command(&mut add, b"sadd", [&b"member"[..]].into_iter());
-        let row = |commands| apply(&Rmw::Collection { commands }, &changed, late, 1).unwrap().row.unwrap();
+        let row =
+            |commands| apply(&Rmw::Collection { commands }, &chunked, after_expiry, 1).unwrap().row.unwrap();
         assert_eq!(row(b"").body, NewBody::Tombstone);
-        for key in [&changed, &string] {
-            let row = apply(&Rmw::Collection { commands: &add }, key, late, 1).unwrap().row.unwrap();
-            let set = key.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), version(3))));
+        for key in [&chunked, &string] {
+            let row = apply(&Rmw::Collection { commands: &add }, key, after_expiry, 1).unwrap().row.unwrap();
+            let set = key.merge(&Record::from_row(&row.to_row(KeyRef::new(0, b"k"), version(3))));
             let (set, _) = after_at(
                 &set,
                 &Rmw::Expire { at: UnixMillis(9_000), condition: ExpireCondition::Always },
                 4,
-                late,
+                after_expiry,
             );
-            assert_eq!((set.kind(late), set.expiry(late)), (Some(ElementKind::Set), Some(UnixMillis(9_000))));
-            assert!(!set.elements().unwrap().has_string() && set.text(late).is_none());
+            assert_eq!(
+                (set.kind(after_expiry), set.expiry(after_expiry)),
+                (Some(ElementKind::Set), Some(UnixMillis(9_000)))
+            );
+            assert!(!set.elements().unwrap().has_string() && set.text(after_expiry).is_none());
         }
     }
 }

@@ -42,7 +42,7 @@ struct Commands<'a> {
 }
 
 impl<'a> Commands<'a> {
-    fn of(bytes: &'a [u8]) -> Commands<'a> {
+    fn new(bytes: &'a [u8]) -> Commands<'a> {
         Commands { rest: bytes, args: Vec::with_capacity(TYPICAL_ARG_COUNT) }
     }
 
@@ -52,14 +52,14 @@ impl<'a> Commands<'a> {
             return None;
         }
         self.args.clear();
-        if self.take().is_none() {
+        if self.decode_command().is_none() {
             self.args.clear();
             self.rest = &[];
         }
         Some(&self.args)
     }
 
-    fn take(&mut self) -> Option<()> {
+    fn decode_command(&mut self) -> Option<()> {
         let (count, mut rest) = varint::take(self.rest)?;
         for _ in 0..count {
             let (length, after) = varint::take(rest)?;
@@ -74,7 +74,7 @@ impl<'a> Commands<'a> {
 
 /// Whether any of the commands encoded in `bytes` may add data.
 pub(super) fn needs_space(bytes: &[u8]) -> bool {
-    let mut commands = Commands::of(bytes);
+    let mut commands = Commands::new(bytes);
     while let Some(args) = commands.next() {
         if args.first().is_some_and(|name| gyre_collections::may_add_data(name)) {
             return true;
@@ -85,7 +85,7 @@ pub(super) fn needs_space(bytes: &[u8]) -> bool {
 
 /// The IDs of all elements that the commands access; `None` if any command needs the whole collection.
 pub(super) fn element_ids(bytes: &[u8]) -> Option<Vec<ElementId>> {
-    let (mut element_ids, mut commands) = (Vec::new(), Commands::of(bytes));
+    let (mut element_ids, mut commands) = (Vec::new(), Commands::new(bytes));
     while let Some(args) = commands.next() {
         let (name, arguments) = args.split_first()?;
         element_ids.extend(gyre_collections::named_element_ids(name, arguments)?);
@@ -100,15 +100,15 @@ pub fn write_set(record: &Record, now: UnixMillis, actor: u64) -> KeyWriteSet {
     let is_needed =
         |elements: &&Elements| is_collection || string.is_some() && elements.len(ElementKind::Sketch) > 0;
     let elements = record.elements().filter(is_needed);
-    let random = record.newest_version().hlc.0 ^ now.0.rotate_left(32) ^ actor;
-    let env = CommandEnv { now, actor, random_seed: random };
+    let random_seed = record.newest_version().hlc.0 ^ now.0.rotate_left(32) ^ actor;
+    let env = CommandEnv { now, actor, random_seed };
     KeyWriteSet::new(elements.cloned().unwrap_or_default(), string, env)
 }
 
 /// Runs the commands encoded in `bytes`, in order. A rejected command changes nothing. `reply_bytes`
 /// accumulates the reply sizes of all commands that run on `write_set`.
 pub(super) fn run(bytes: &[u8], write_set: &mut KeyWriteSet, reply_bytes: &mut usize) -> RmwReply {
-    let (mut replies, mut commands) = (Vec::new(), Commands::of(bytes));
+    let (mut replies, mut commands) = (Vec::new(), Commands::new(bytes));
     while let Some(args) = commands.next() {
         let reply =
             if *reply_bytes > GROUP_REPLY_BYTES_MAX { Err(GROUP_FULL) } else { run_one(args, write_set) };
@@ -119,8 +119,8 @@ pub(super) fn run(bytes: &[u8], write_set: &mut KeyWriteSet, reply_bytes: &mut u
 }
 
 fn run_one(args: &[&[u8]], write_set: &mut KeyWriteSet) -> Result<CollectionReply, CollectionError> {
-    let known = args.split_first().and_then(|(name, rest)| Some((find(name)?, rest)));
-    let (command, arguments) = known.ok_or(UNKNOWN_COMMAND)?;
+    let found = args.split_first().and_then(|(name, rest)| Some((find(name)?, rest)));
+    let (command, arguments) = found.ok_or(UNKNOWN_COMMAND)?;
     let reply = (command.run)(write_set, arguments)?;
     write_set.finish_command();
     Ok(reply)
@@ -128,33 +128,33 @@ fn run_one(args: &[&[u8]], write_set: &mut KeyWriteSet) -> Result<CollectionRepl
 
 /// The row that applies the changes in `write_set` to `record`, or `None` if there is nothing to write.
 /// Expired elements are deleted even if the write set has no changes.
-pub(super) fn row_for(record: &Record, write_set: KeyWriteSet, now: UnixMillis) -> Option<NewRow> {
+pub(super) fn row_from_write_set(record: &Record, write_set: KeyWriteSet, now: UnixMillis) -> Option<NewRow> {
     if record.has_siblings() && write_set.has_changed_sketch() {
         // A HyperLogLog that is one of several siblings cannot be updated in place, so it is rewritten.
-        let all = write_set.sketch().ok().flatten().unwrap_or_default();
-        return Some(NewRow::register(all.into_string(), None, record.expiry(now), now));
+        let merged_sketch = write_set.sketch().ok().flatten().unwrap_or_default();
+        return Some(NewRow::register(merged_sketch.into_bytes(), None, record.expiry(now), now));
     }
     let mut patch = write_set.into_patch();
     if patch.is_empty() {
-        let has_existed = |elements: &Elements| elements.has_string() || record.is_live(UnixMillis(0));
-        let has_expired_elements = record.elements().is_some_and(has_existed) && !record.is_live(now);
+        let had_value = |elements: &Elements| elements.has_string() || record.is_live(UnixMillis(0));
+        let has_expired_elements = record.elements().is_some_and(had_value) && !record.is_live(now);
         return has_expired_elements.then(NewRow::tombstone);
     }
     if record.has_implicitly_deleted_rows(now) {
         clear_expired(&mut patch, record);
     }
-    Some(of_patch(patch))
+    Some(row_from_patch(patch))
 }
 
 /// Extends `patch` to delete the expired contents of `record` and clear its expiry, so that the elements that
 /// `patch` adds start a new value and do not expire with the old one.
 pub(super) fn clear_expired(patch: &mut Patch, record: &Record) {
-    let changed = patch.ids();
+    let changed_ids = patch.ids();
     let old = record.elements().into_iter().flat_map(Elements::ids);
     let is_expired =
-        |element_id: &ElementId| *element_id != ElementId::REWRITTEN && !changed.contains(element_id);
+        |element_id: &ElementId| *element_id != ElementId::REWRITTEN && !changed_ids.contains(element_id);
     old.filter(is_expired).for_each(|element_id| patch.delete(element_id));
-    if !changed.contains(&ElementId::EXPIRY) {
+    if !changed_ids.contains(&ElementId::EXPIRY) {
         patch.expire(None);
     }
     if record.register().is_some() {
@@ -162,7 +162,7 @@ pub(super) fn clear_expired(patch: &mut Patch, record: &Record) {
     }
 }
 
-pub(super) fn of_patch(patch: Patch) -> NewRow {
+pub(super) fn row_from_patch(patch: Patch) -> NewRow {
     NewRow { cell: Cell::Patch, body: NewBody::Value(patch.into_bytes().into(), None), expiry: None }
 }
 
@@ -170,39 +170,39 @@ pub(super) fn of_patch(patch: Patch) -> NewRow {
 /// long string.
 pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<RmwEffect, RmwError> {
     let current = record.expiry(now);
-    let is_same = |version| record.newest_version() <= version;
+    let is_unchanged_since = |version| record.newest_version() <= version;
     Ok(match *rmw {
-        Rmw::Set { get: false, condition: SetCondition::Nx, .. } => RmwEffect::none(RmwReply::Nil),
-        Rmw::Set { get: false, value, form, expiry, .. } => {
+        Rmw::Set { get: false, condition: SetCondition::Nx, .. } => RmwEffect::reply_only(RmwReply::Nil),
+        Rmw::Set { get: false, value, encoding, expiry, .. } => {
             let expiry = match expiry {
                 ExpiryChange::Keep => current,
                 ExpiryChange::Clear => None,
                 ExpiryChange::At(at) => Some(at),
             };
-            RmwEffect::write(NewRow::register(value.to_vec(), form, expiry, now), RmwReply::Done)
+            RmwEffect::write(NewRow::register(value.to_vec(), encoding, expiry, now), RmwReply::Done)
         }
         Rmw::SetIfVersion { version, value, expiry } => {
-            super::set::set_if(is_same(version), now, value, expiry)
+            super::set::set_if(is_unchanged_since(version), now, value, expiry)
         }
         Rmw::Delete => super::set::delete_if(true),
-        Rmw::DeleteIfVersion { version } => super::set::delete_if(is_same(version)),
-        Rmw::DeleteIfEqual { .. } => RmwEffect::none(RmwReply::Integer(0)),
+        Rmw::DeleteIfVersion { version } => super::set::delete_if(is_unchanged_since(version)),
+        Rmw::DeleteIfEqual { .. } => RmwEffect::reply_only(RmwReply::Integer(0)),
         Rmw::Expire { at, condition } if !expiry::is_satisfied(condition, current, at) => {
-            RmwEffect::none(RmwReply::Integer(0))
+            RmwEffect::reply_only(RmwReply::Integer(0))
         }
         Rmw::Expire { at, .. } if at <= now => RmwEffect::write(NewRow::tombstone(), RmwReply::Integer(1)),
-        Rmw::Expire { at, .. } => RmwEffect::write(expire(Some(at)), RmwReply::Integer(1)),
-        Rmw::Persist if current.is_none() => RmwEffect::none(RmwReply::Integer(0)),
-        Rmw::Persist => RmwEffect::write(expire(None), RmwReply::Integer(1)),
+        Rmw::Expire { at, .. } => RmwEffect::write(expiry_row(Some(at)), RmwReply::Integer(1)),
+        Rmw::Persist if current.is_none() => RmwEffect::reply_only(RmwReply::Integer(0)),
+        Rmw::Persist => RmwEffect::write(expiry_row(None), RmwReply::Integer(1)),
         _ => return Err(RmwError::WrongType),
     })
 }
 
 /// A row that changes only the key's expiry.
-pub(super) fn expire(at: Option<UnixMillis>) -> NewRow {
+pub(super) fn expiry_row(at: Option<UnixMillis>) -> NewRow {
     let mut patch = Patch::default();
     patch.expire(at);
-    of_patch(patch)
+    row_from_patch(patch)
 }
 
 #[cfg(test)]
@@ -269,15 +269,15 @@ mod tests {
         prop::collection::vec(step, 0..60)
     }
 
-    fn change(step: Step, record: &Record, now: UnixMillis, dot: Dot) -> Result<RmwEffect, RmwError> {
+    fn apply_step(step: Step, record: &Record, now: UnixMillis, dot: Dot) -> Result<RmwEffect, RmwError> {
         let command = |name: &[u8], member: u8| {
             let mut commands = Vec::new();
             put_command(&mut commands, name, [&[member][..]].into_iter());
-            let change = apply(&Rmw::Collection { commands: &commands }, record, now, dot.actor)?;
-            let is_rejected = change.reply == RmwReply::Replies(vec![Err(CollectionError::WRONG_TYPE)]);
-            if is_rejected { Err(RmwError::WrongType) } else { Ok(change) }
+            let effect = apply(&Rmw::Collection { commands: &commands }, record, now, dot.actor)?;
+            let is_rejected = effect.reply == RmwReply::Replies(vec![Err(CollectionError::WRONG_TYPE)]);
+            if is_rejected { Err(RmwError::WrongType) } else { Ok(effect) }
         };
-        let (set, context) = (ExpiryChange::Clear, &mut Vec::new());
+        let (no_expiry, context) = (ExpiryChange::Clear, &mut Vec::new());
         CausalContext::of(record).encode(context);
         match step {
             Step::Add(member) => command(b"SADD", member),
@@ -286,7 +286,7 @@ mod tests {
             Step::Set => {
                 let condition = SetCondition::Always;
                 apply(
-                    &Rmw::Set { value: b"5", form: None, condition, expiry: set, get: false },
+                    &Rmw::Set { value: b"5", encoding: None, condition, expiry: no_expiry, get: false },
                     record,
                     now,
                     1,
@@ -305,7 +305,7 @@ mod tests {
                 apply(&Rmw::Expire { at, condition }, record, now, 1)
             }
             Step::Persist => apply(&Rmw::Persist, record, now, 1),
-            Step::Wait(_) => Ok(RmwEffect::none(RmwReply::Nil)),
+            Step::Wait(_) => Ok(RmwEffect::reply_only(RmwReply::Nil)),
             Step::DeleteIfExpired => apply(&Rmw::Collection { commands: &[] }, record, now, 1),
         }
     }
@@ -373,16 +373,16 @@ mod tests {
             let (mut record, mut model, mut now) = (Record::ABSENT, None, 1_000);
             for (number, step) in steps.into_iter().enumerate() {
                 let version = Version { hlc: Hlc(number as u64 + 1), node: 1 };
-                let changed = change(step, &record, UnixMillis(now), Dot { event: version.hlc.0, actor: 1 });
+                let result = apply_step(step, &record, UnixMillis(now), Dot { event: version.hlc.0, actor: 1 });
                 match expected(model.clone(), step, now) {
                     None => {
                         let is_text = matches!((step, &model), (Step::Increment, Some((Value::String(_), _))));
                         let error = if is_text { RmwError::NotAnInteger } else { RmwError::WrongType };
-                        prop_assert_eq!(changed, Err(error), "{:?} of {:?}", step, model);
+                        prop_assert_eq!(result, Err(error), "{:?} of {:?}", step, model);
                     }
                     Some(new) => {
-                        if let Some(row) = changed.unwrap().row {
-                            record = record.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), version)));
+                        if let Some(row) = result.unwrap().row {
+                            record = record.merge(&Record::from_row(&row.to_row(KeyRef::new(0, b"k"), version)));
                         }
                         model = new;
                     }
@@ -406,8 +406,8 @@ mod tests {
                 let side = sides >> number & 1;
                 let (version, record) = (Version { hlc: Hlc(number + 1), node: side + 1 }, &mut records[usize::from(side == 1)]);
                 let dot = Dot { event: version.hlc.0, actor: version.node };
-                if let Ok(RmwEffect { row: Some(row), .. }) = change(step, record, now, dot) {
-                    *record = record.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), version)));
+                if let Ok(RmwEffect { row: Some(row), .. }) = apply_step(step, record, now, dot) {
+                    *record = record.merge(&Record::from_row(&row.to_row(KeyRef::new(0, b"k"), version)));
                 }
                 now.0 += if let Step::Wait(ms) = step { ms } else { 0 };
                 let both = records[0].merge(&records[1]);
@@ -420,13 +420,19 @@ mod tests {
         }
     }
 
-    fn add(record: &Record, elements: &[&[u8]], actor: u64, hlc: u64, now: UnixMillis) -> (Record, RmwReply) {
+    fn pfadd(
+        record: &Record,
+        elements: &[&[u8]],
+        actor: u64,
+        hlc: u64,
+        now: UnixMillis,
+    ) -> (Record, RmwReply) {
         let mut commands = Vec::new();
         put_command(&mut commands, b"pfadd", elements.iter().copied());
-        let change = apply(&Rmw::Collection { commands: &commands }, record, now, actor).unwrap();
+        let effect = apply(&Rmw::Collection { commands: &commands }, record, now, actor).unwrap();
         let version = Version { hlc: Hlc(hlc), node: actor };
-        let row = change.row.map(|row| Record::from_row(&row.row(KeyRef::new(0, b"k"), version)));
-        (record.merge(&row.unwrap_or_default()), change.reply)
+        let row = effect.row.map(|row| Record::from_row(&row.to_row(KeyRef::new(0, b"k"), version)));
+        (record.merge(&row.unwrap_or_default()), effect.reply)
     }
 
     fn cardinality(record: &Record, now: UnixMillis) -> u64 {
@@ -439,32 +445,36 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_additions_to_a_hyperloglog_all_count() {
+    fn concurrent_additions_to_a_hyperloglog_are_all_counted() {
         let now = UnixMillis(1_000);
         // Two actors create the key concurrently.
-        let (one, reply) = add(&Record::ABSENT, &[b"a", b"b"], 1, 5, now);
+        let (one, reply) = pfadd(&Record::ABSENT, &[b"a", b"b"], 1, 5, now);
         assert_eq!((reply, one.is_live(now), one.kind(now)), (integer(1), true, None));
-        let (other, _) = add(&Record::ABSENT, &[b"b", b"c"], 2, 6, now);
+        let (other, _) = pfadd(&Record::ABSENT, &[b"b", b"c"], 2, 6, now);
         let both = one.merge(&other);
         assert_eq!((cardinality(&one, now), cardinality(&both, now)), (2, 3));
-        assert_eq!(add(&both, &[b"a", b"c"], 3, 7, now), (both.clone(), integer(0)));
+        assert_eq!(pfadd(&both, &[b"a", b"c"], 3, 7, now), (both.clone(), integer(0)));
         // A SET of the merged string keeps all elements, and later additions extend it.
         let string = both.view(now).unwrap().text().unwrap().into_owned();
         let set =
             Record::from_register(Version { hlc: Hlc(8), node: 1 }, Some(UnixMillis(2_000)), Some(&string));
-        let (more, _) = add(&both.merge(&set), &[b"d"], 1, 9, now);
+        let (more, _) = pfadd(&both.merge(&set), &[b"d"], 1, 9, now);
         assert_eq!((cardinality(&more, now), more.expiry(now)), (4, Some(UnixMillis(2_000))));
         // After the key has expired, PFADD starts a new HyperLogLog.
-        let (new, reply) = add(&more, &[b"e"], 1, 10, UnixMillis(2_000));
+        let (new, reply) = pfadd(&more, &[b"e"], 1, 10, UnixMillis(2_000));
         assert_eq!((reply, cardinality(&new, UnixMillis(2_000)), new.expiry(now)), (integer(1), 1, None));
         // An expiry that is set on one side applies to the merged value.
         let expire = Rmw::Expire { at: UnixMillis(3_000), condition: ExpireCondition::Always };
         let row = apply(&expire, &one, now, 1).unwrap().row.unwrap();
         let version = Version { hlc: Hlc(9), node: 1 };
-        let merged = one.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), version))).merge(&other);
+        let merged = one.merge(&Record::from_row(&row.to_row(KeyRef::new(0, b"k"), version))).merge(&other);
         assert_eq!((cardinality(&merged, now), merged.expiry(now)), (3, Some(UnixMillis(3_000))));
-        assert_eq!(add(&merged, &[b"d"], 1, 12, now).0.expiry(now), Some(UnixMillis(3_000)));
-        assert_eq!(merged.siblings(now).len(), 1, "a write with a context sees the HyperLogLog as one sibling");
+        assert_eq!(pfadd(&merged, &[b"d"], 1, 12, now).0.expiry(now), Some(UnixMillis(3_000)));
+        assert_eq!(
+            merged.siblings(now).len(),
+            1,
+            "a write with a context sees the HyperLogLog as one sibling"
+        );
         let deleted = both.merge(&Record::from_register(Version { hlc: Hlc(11), node: 1 }, None, None));
         assert!(!deleted.is_live(now) && both.is_live(now));
     }
@@ -473,22 +483,22 @@ mod tests {
     fn pfadd_rejects_a_value_that_is_not_a_hyperloglog() {
         let now = UnixMillis(1_000);
         let text = Record::from_register(Version { hlc: Hlc(1), node: 1 }, None, Some(b"text"));
-        let (same, reply) = add(&text, &[b"a"], 1, 2, now);
+        let (unchanged, reply) = pfadd(&text, &[b"a"], 1, 2, now);
         let error = CollectionError::from(gyre_storage::hyperloglog::HyperLogLogError::WrongType);
-        assert_eq!((same, reply), (text, RmwReply::Replies(vec![Err(error)])));
+        assert_eq!((unchanged, reply), (text, RmwReply::Replies(vec![Err(error)])));
         let mut add_member = Vec::new();
         put_command(&mut add_member, b"sadd", [&b"a"[..]].into_iter());
-        let (sketch, _) = add(&Record::ABSENT, &[b"a"], 1, 2, now);
+        let (sketch, _) = pfadd(&Record::ABSENT, &[b"a"], 1, 2, now);
         let mut both = Vec::new();
         put_command(&mut both, b"pfadd", [].into_iter());
         both.extend_from_slice(&add_member);
-        let change = apply(&Rmw::Collection { commands: &both }, &Record::ABSENT, now, 1).unwrap();
+        let effect = apply(&Rmw::Collection { commands: &both }, &Record::ABSENT, now, 1).unwrap();
         assert_eq!(
-            change.reply,
+            effect.reply,
             RmwReply::Replies(vec![Ok(CollectionReply::Integer(1)), Err(CollectionError::WRONG_TYPE)])
         );
-        let change = apply(&Rmw::Collection { commands: &add_member }, &sketch, now, 1).unwrap();
-        assert_eq!(change.reply, RmwReply::Replies(vec![Err(CollectionError::WRONG_TYPE)]));
+        let effect = apply(&Rmw::Collection { commands: &add_member }, &sketch, now, 1).unwrap();
+        assert_eq!(effect.reply, RmwReply::Replies(vec![Err(CollectionError::WRONG_TYPE)]));
     }
 
     #[test]
@@ -496,11 +506,11 @@ mod tests {
         let run = |commands: &[u8]| {
             apply(&Rmw::Collection { commands }, &Record::ABSENT, UnixMillis(1), 1).unwrap()
         };
-        let bytes_of_ff = [0xff; 10];
-        for commands in [&b"\x00"[..], b"\x01\x04nope", b"\x01\x09short", b"\x02\x04sadd", &bytes_of_ff] {
-            let change = run(commands);
-            assert!(change.row.is_none(), "{commands:?}");
-            assert_eq!(change.reply, RmwReply::Replies(vec![Err(UNKNOWN_COMMAND)]), "{commands:?}");
+        let invalid_varint = [0xff; 10];
+        for commands in [&b"\x00"[..], b"\x01\x04nope", b"\x01\x09short", b"\x02\x04sadd", &invalid_varint] {
+            let effect = run(commands);
+            assert!(effect.row.is_none(), "{commands:?}");
+            assert_eq!(effect.reply, RmwReply::Replies(vec![Err(UNKNOWN_COMMAND)]), "{commands:?}");
         }
         let replies =
             vec![Ok(CollectionReply::Integer(1)), Err(UNKNOWN_COMMAND), Ok(CollectionReply::Integer(0))];

@@ -14,7 +14,7 @@ pub(super) fn expire(
     condition: ExpireCondition,
 ) -> RmwEffect {
     let Some(live) = live.filter(|live| is_satisfied(condition, live.expiry, at)) else {
-        return RmwEffect::none(RmwReply::Integer(0));
+        return RmwEffect::reply_only(RmwReply::Integer(0));
     };
     RmwEffect::write(row_with_expiry(live, Some(at), now), RmwReply::Integer(1))
 }
@@ -24,8 +24,8 @@ pub(super) fn expire(
 fn row_with_expiry(live: LiveValue<'_>, at: Option<UnixMillis>, now: UnixMillis) -> NewRow {
     match at {
         Some(at) if at <= now => NewRow::tombstone(),
-        _ if live.value.len() > REWRITTEN_BYTES_MAX && !live.is_sibling => elements::expire(at),
-        _ => NewRow::register(live.value.into_owned(), live.form, at, now),
+        _ if live.value.len() > REWRITTEN_BYTES_MAX && !live.is_sibling => elements::expiry_row(at),
+        _ => NewRow::register(live.value.into_owned(), live.encoding, at, now),
     }
 }
 
@@ -47,13 +47,13 @@ pub(super) fn persist(live: Option<LiveValue<'_>>, now: UnixMillis) -> RmwEffect
         Some(live) if live.expiry.is_some() => {
             RmwEffect::write(row_with_expiry(live, None, now), RmwReply::Integer(1))
         }
-        _ => RmwEffect::none(RmwReply::Integer(0)),
+        _ => RmwEffect::reply_only(RmwReply::Integer(0)),
     }
 }
 
 /// GETEX. Writes nothing if the expiry stays the same.
 pub(super) fn get_expire(live: Option<LiveValue<'_>>, now: UnixMillis, expiry: ExpiryChange) -> RmwEffect {
-    let Some(live) = live else { return RmwEffect::none(RmwReply::Nil) };
+    let Some(live) = live else { return RmwEffect::reply_only(RmwReply::Nil) };
     let reply = RmwReply::Bytes(live.value.to_vec());
     let new_expiry = match expiry {
         ExpiryChange::Keep => live.expiry,

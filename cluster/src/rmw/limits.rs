@@ -31,17 +31,17 @@ pub fn check_collection(key: &[u8], elements: usize) -> Result<(), RmwError> {
     if key.len() > COLLECTION_KEY_BYTES_MAX {
         return Err(RmwError::KeyTooLong);
     }
-    check_repeated(repeated_name_bytes(key, elements))
+    check_repeated_name_bytes(repeated_name_bytes(key, elements))
 }
 
 /// Checks the [`repeated_name_bytes`] of an atomic write.
-pub(crate) fn check_repeated(bytes: usize) -> Result<(), RmwError> {
+pub(crate) fn check_repeated_name_bytes(bytes: usize) -> Result<(), RmwError> {
     if bytes > REPEATED_NAME_BYTES_MAX { Err(RmwError::KeyRepeatedTooOften) } else { Ok(()) }
 }
 
 /// Checks that `row` may be written to `key`, and returns its [`repeated_name_bytes`].
 pub(crate) fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError> {
-    let (name, row) = (key.key, row.row(key, Version::ZERO));
+    let (name, row) = (key.key, row.to_row(key, Version::ZERO));
     if repeated_name_bytes(name, 1) == 0 || row.body == Body::Tombstone {
         return Ok(0);
     }
@@ -58,7 +58,7 @@ pub(crate) fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError
                 check_string(name)?;
                 // Repair stores all chunks of a string atomically, so the limit applies to the whole string.
                 let chunks = usize::try_from(element_id.raw).unwrap_or(usize::MAX).saturating_add(1);
-                check_repeated(repeated_name_bytes(name, chunks))?;
+                check_repeated_name_bytes(repeated_name_bytes(name, chunks))?;
             }
             ElementKind::Chunk | ElementKind::Sketch => check_string(name)?,
             ElementKind::Hash
@@ -71,5 +71,5 @@ pub(crate) fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError
             }
         }
     }
-    check_repeated(repeated_bytes).map(|()| repeated_bytes)
+    check_repeated_name_bytes(repeated_bytes).map(|()| repeated_bytes)
 }

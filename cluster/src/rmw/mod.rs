@@ -99,7 +99,7 @@ pub enum Rmw<'a> {
     Set {
         value: &'a [u8],
         /// The encoding that `OBJECT ENCODING` reports, if it cannot be inferred from the value.
-        form: Option<StringEncoding>,
+        encoding: Option<StringEncoding>,
         condition: SetCondition,
         expiry: ExpiryChange,
         get: bool,
@@ -114,9 +114,7 @@ pub enum Rmw<'a> {
     /// GETDEL: deletes the key and replies with its value.
     GetDelete,
     /// GETEX: changes the expiry and replies with the value.
-    GetExpire {
-        expiry: ExpiryChange,
-    },
+    GetExpire { expiry: ExpiryChange },
     /// APPEND: replies with the new length.
     Append {
         value: &'a [u8],
@@ -160,14 +158,9 @@ pub enum Rmw<'a> {
         version: Version,
     },
     /// Deletes the key if its value equals `value`. Replies with 1 if it deleted the key, or else 0.
-    DeleteIfEqual {
-        value: &'a [u8],
-    },
+    DeleteIfEqual { value: &'a [u8] },
     /// EXPIRE and its variants: replies with 1 if it set the expiry, or else 0. A past time deletes the key.
-    Expire {
-        at: UnixMillis,
-        condition: ExpireCondition,
-    },
+    Expire { at: UnixMillis, condition: ExpireCondition },
     /// PERSIST: replies with 1 if it removed an expiry, or else 0.
     Persist,
     /// A sequence of commands on a collection. Replies with [`RmwReply::Replies`].
@@ -359,14 +352,14 @@ impl NewRow {
     /// A register row that holds `value`, or a tombstone if `expiry` has passed at `now`.
     fn register(
         value: Vec<u8>,
-        form: Option<StringEncoding>,
+        encoding: Option<StringEncoding>,
         expiry: Option<UnixMillis>,
         now: UnixMillis,
     ) -> NewRow {
         if expiry.is_some_and(|at| at <= now) {
             return NewRow::tombstone();
         }
-        NewRow { cell: Cell::Register, body: NewBody::Value(Arc::new(value), form), expiry }
+        NewRow { cell: Cell::Register, body: NewBody::Value(Arc::new(value), encoding), expiry }
     }
 
     fn tombstone() -> NewRow {
@@ -374,10 +367,10 @@ impl NewRow {
     }
 
     /// Builds the complete row for `key` and `version`.
-    pub fn row<'a>(&'a self, key: KeyRef<'a>, version: Version) -> Row<'a> {
+    pub fn to_row<'a>(&'a self, key: KeyRef<'a>, version: Version) -> Row<'a> {
         let body = match &self.body {
             NewBody::Tombstone => Body::Tombstone,
-            NewBody::Value(value, form) => Body::string(value, *form),
+            NewBody::Value(value, encoding) => Body::string(value, *encoding),
             NewBody::Counter { base, sum } => Body::Counter { base: *base, sum: *sum },
             NewBody::Siblings { base, set } => Body::Siblings { base: *base, set },
         };
@@ -410,12 +403,12 @@ pub enum SiblingAlert {
 
 impl RmwEffect {
     /// Returns the effect unchanged, or an error if writing its row to `key` would exceed the [`limits`].
-    pub(crate) fn checked(self, key: KeyRef<'_>) -> Result<RmwEffect, RmwError> {
+    pub(crate) fn check_limits(self, key: KeyRef<'_>) -> Result<RmwEffect, RmwError> {
         self.row.as_ref().map_or(Ok(0), |row| limits::check_row(key, row))?;
         Ok(self)
     }
 
-    fn none(reply: RmwReply) -> RmwEffect {
+    fn reply_only(reply: RmwReply) -> RmwEffect {
         RmwEffect { row: None, reply, sibling_alert: None }
     }
 
@@ -442,7 +435,7 @@ pub fn apply_all(
         _ => Err(RmwError::WrongType),
     });
     let replies = replies.collect();
-    (elements::row_for(record, write_set, now), replies)
+    (elements::row_from_write_set(record, write_set, now), replies)
 }
 
 /// Computes the effect of `rmw` on a key whose newest record is `record`, at wall-clock time `now`.
@@ -461,25 +454,25 @@ pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Res
     if record.kind(now).is_some() || changes_expiry && is_long() {
         return elements::apply(rmw, record, now);
     }
-    let edited = || StringEditor::of(record, now);
+    let editor = || StringEditor::new(record, now);
     let live = match *rmw {
-        Rmw::Append { value, bytes_max } => return edit::append(&edited(), value, bytes_max),
+        Rmw::Append { value, bytes_max } => return edit::append(&editor(), value, bytes_max),
         Rmw::SetRange { offset, value, bytes_max } => {
-            return edit::set_range(&edited(), offset, value, bytes_max);
+            return edit::set_range(&editor(), offset, value, bytes_max);
         }
-        Rmw::SetBit { offset, bit } => return edit::set_bit(&edited(), offset, bit),
+        Rmw::SetBit { offset, bit } => return edit::set_bit(&editor(), offset, bit),
         Rmw::BitField { steps } => {
-            return bitfield::run(&edited(), &bitfield::steps(steps).unwrap_or_default());
+            return bitfield::run(&editor(), &bitfield::decode_steps(steps).unwrap_or_default());
         }
-        _ => LiveValue::of(record, now),
+        _ => LiveValue::from_record(record, now),
     };
     match *rmw {
-        Rmw::Set { value, form, condition, expiry, get } => {
-            Ok(set::set(live.as_ref(), now, (value, form), condition, expiry, get))
+        Rmw::Set { value, encoding, condition, expiry, get } => {
+            Ok(set::set(live.as_ref(), now, (value, encoding), condition, expiry, get))
         }
         Rmw::SetIfVersion { version, value, expiry } => {
-            let is_same = live.is_some() && record.newest_version() <= version;
-            Ok(set::set_if(is_same, now, value, expiry))
+            let is_unchanged = live.is_some() && record.newest_version() <= version;
+            Ok(set::set_if(is_unchanged, now, value, expiry))
         }
         Rmw::GetDelete => Ok(set::get_delete(live)),
         Rmw::GetExpire { expiry } => Ok(expiry::get_expire(live, now, expiry)),
@@ -537,43 +530,43 @@ pub fn newest_version_in_context(rmw: &Rmw<'_>, record: &Record) -> Result<Versi
     let (Rmw::SetSibling { context, .. } | Rmw::DeleteSiblings { context }) = rmw else {
         return Ok(record.newest_version());
     };
-    siblings::seen(record, context)
+    siblings::newest_version_seen(record, context)
 }
 
 /// The string value of a live key, with its encoding and expiry. Counters are already summed.
 struct LiveValue<'a> {
     value: Cow<'a, [u8]>,
-    form: Option<StringEncoding>,
+    encoding: Option<StringEncoding>,
     expiry: Option<UnixMillis>,
     /// Whether the key has siblings, of which this value is the newest.
     is_sibling: bool,
 }
 
 impl<'a> LiveValue<'a> {
-    fn of(record: &'a Record, now: UnixMillis) -> Option<LiveValue<'a>> {
+    fn from_record(record: &'a Record, now: UnixMillis) -> Option<LiveValue<'a>> {
         let value = match record.view(now)? {
             ValueView::Bytes(bytes) => Cow::Borrowed(bytes),
             ValueView::Integer(number) => Cow::Owned(number.to_string().into_bytes()),
             // The `elements` module handles collections.
             ValueView::Elements(_) => return None,
         };
-        let (form, expiry) = (record.encoding(now), record.expiry(now));
-        Some(LiveValue { value, form, expiry, is_sibling: record.has_siblings() })
+        let (encoding, expiry) = (record.encoding(now), record.expiry(now));
+        Some(LiveValue { value, encoding, expiry, is_sibling: record.has_siblings() })
     }
 
     /// Whether Redis would store the value in the `raw` encoding, as it does after an in-place edit.
     fn is_raw(&self) -> bool {
-        self.form == Some(StringEncoding::Raw) || self.value.len() > EMBSTR_BYTES_MAX
+        self.encoding == Some(StringEncoding::Raw) || self.value.len() > EMBSTR_BYTES_MAX
     }
 
     /// A register row that holds `value`. It keeps the expiry of `live`, if the key exists.
     fn with_value(
         live: Option<&LiveValue<'_>>,
         value: Vec<u8>,
-        form: Option<StringEncoding>,
+        encoding: Option<StringEncoding>,
         now: UnixMillis,
     ) -> NewRow {
-        NewRow::register(value, form, live.and_then(|live| live.expiry), now)
+        NewRow::register(value, encoding, live.and_then(|live| live.expiry), now)
     }
 }
 

@@ -8,7 +8,7 @@ use super::{ExpiryChange, LiveValue, NewRow, RmwEffect, RmwReply, SetCondition};
 pub(super) fn set(
     live: Option<&LiveValue<'_>>,
     now: UnixMillis,
-    (value, form): (&[u8], Option<StringEncoding>),
+    (value, encoding): (&[u8], Option<StringEncoding>),
     condition: SetCondition,
     expiry: ExpiryChange,
     get: bool,
@@ -24,14 +24,14 @@ pub(super) fn set(
         _ => RmwReply::Nil,
     };
     if !is_satisfied {
-        return RmwEffect::none(reply);
+        return RmwEffect::reply_only(reply);
     }
     let expiry = match expiry {
         ExpiryChange::Keep => live.and_then(|live| live.expiry),
         ExpiryChange::Clear => None,
         ExpiryChange::At(at) => Some(at),
     };
-    RmwEffect::write(NewRow::register(value.to_vec(), form, expiry, now), reply)
+    RmwEffect::write(NewRow::register(value.to_vec(), encoding, expiry, now), reply)
 }
 
 /// If `is_satisfied`, writes `value` and replies with `Done`. Otherwise replies with `Nil`.
@@ -44,14 +44,14 @@ pub(super) fn set_if(
     if is_satisfied {
         RmwEffect::write(NewRow::register(value.to_vec(), None, expiry, now), RmwReply::Done)
     } else {
-        RmwEffect::none(RmwReply::Nil)
+        RmwEffect::reply_only(RmwReply::Nil)
     }
 }
 
 pub(super) fn get_delete(live: Option<LiveValue<'_>>) -> RmwEffect {
     match live {
         Some(live) => RmwEffect::write(NewRow::tombstone(), RmwReply::Bytes(live.value.into_owned())),
-        None => RmwEffect::none(RmwReply::Nil),
+        None => RmwEffect::reply_only(RmwReply::Nil),
     }
 }
 
@@ -60,6 +60,6 @@ pub(super) fn delete_if(is_satisfied: bool) -> RmwEffect {
     if is_satisfied {
         RmwEffect::write(NewRow::tombstone(), RmwReply::Integer(1))
     } else {
-        RmwEffect::none(RmwReply::Integer(0))
+        RmwEffect::reply_only(RmwReply::Integer(0))
     }
 }

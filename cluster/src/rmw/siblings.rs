@@ -35,8 +35,8 @@ pub(super) fn set(
     if value.len() > SIBLING_BYTES_MAX {
         return Err(RmwError::SiblingTooLong);
     }
-    let mut merge = SiblingMerge::of(record, now, context)?;
-    merge.discard();
+    let mut merge = SiblingMerge::new(record, now, context)?;
+    merge.discard_covered();
     if expiry.is_none_or(|at| at > now) {
         merge.set.put(Sibling::new(dot, expiry, value));
     }
@@ -52,21 +52,22 @@ pub(super) fn delete(
     dot: Dot,
     context: &[u8],
 ) -> Result<RmwEffect, RmwError> {
-    let mut merge = SiblingMerge::of(record, now, context)?;
-    let is_current = merge.base == record.sibling_state().base;
+    let mut merge = SiblingMerge::new(record, now, context)?;
+    let is_same_base = merge.base == record.sibling_state().base;
     let seen = &merge.context.seen;
-    let live = record.siblings(now).iter().filter(|sibling| is_current && seen.covers(sibling.dot)).count();
-    let reply = RmwReply::Integer(i64::try_from(live).unwrap_or(i64::MAX));
-    if live == 0 && merge.set.seen().descends(seen) {
-        return Ok(RmwEffect::none(reply));
+    let deleted_count =
+        record.siblings(now).iter().filter(|sibling| is_same_base && seen.covers(sibling.dot)).count();
+    let reply = RmwReply::Integer(i64::try_from(deleted_count).unwrap_or(i64::MAX));
+    if deleted_count == 0 && merge.set.seen().descends_from(seen) {
+        return Ok(RmwEffect::reply_only(reply));
     }
-    merge.discard();
+    merge.discard_covered();
     let (row, sibling_alert) = merge.into_row(dot);
     Ok(RmwEffect { row: Some(row), reply, sibling_alert })
 }
 
 /// See [`super::newest_version_in_context`].
-pub(super) fn seen(record: &Record, context: &[u8]) -> Result<Version, RmwError> {
+pub(super) fn newest_version_seen(record: &Record, context: &[u8]) -> Result<Version, RmwError> {
     let context = CausalContext::decode(context).map_err(|_| RmwError::BadContext)?;
     // The version vectors also cover writes whose rows have been superseded.
     let state = record.sibling_state();
@@ -85,7 +86,7 @@ struct SiblingMerge<'a> {
 }
 
 impl<'a> SiblingMerge<'a> {
-    fn of(record: &'a Record, now: UnixMillis, context: &[u8]) -> Result<SiblingMerge<'a>, RmwError> {
+    fn new(record: &'a Record, now: UnixMillis, context: &[u8]) -> Result<SiblingMerge<'a>, RmwError> {
         let mut context = CausalContext::decode(context).map_err(|_| RmwError::BadContext)?;
         let state = record.sibling_state();
         let base = state.base.max(context.base);
@@ -102,7 +103,7 @@ impl<'a> SiblingMerge<'a> {
         Ok(SiblingMerge { base, set, plain, context })
     }
 
-    fn discard(&mut self) {
+    fn discard_covered(&mut self) {
         self.set.discard(&self.context.seen);
         self.plain = self.plain.filter(|&plain| !self.set.seen().covers(plain));
     }

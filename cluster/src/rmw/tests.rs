@@ -50,9 +50,9 @@ fn run(rmw: Rmw<'_>, record: &Record) -> RmwEffect {
 /// Applies `rmw` with a version above all others. Returns the new record and the reply.
 fn after(rmw: Rmw<'_>, record: &Record) -> (Record, RmwReply) {
     let effect = run(rmw, record);
-    let stamp = Version { hlc: Hlc(record.newest_version().hlc.0 + 1), node: 1 };
+    let new_version = Version { hlc: Hlc(record.newest_version().hlc.0 + 1), node: 1 };
     let merged = match &effect.row {
-        Some(row) => record.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), stamp))),
+        Some(row) => record.merge(&Record::from_row(&row.to_row(KeyRef::new(0, b"k"), new_version))),
         None => record.clone(),
     };
     (merged, effect.reply)
@@ -80,7 +80,7 @@ fn set_range(offset: u64, value: &[u8]) -> Rmw<'_> {
 }
 
 fn set(condition: SetCondition, expiry: ExpiryChange, get: bool) -> Rmw<'static> {
-    Rmw::Set { value: b"new", form: None, condition, expiry, get }
+    Rmw::Set { value: b"new", encoding: None, condition, expiry, get }
 }
 
 #[test]
@@ -92,30 +92,30 @@ fn set_nx_writes_only_absent_and_expired_keys() {
     }
     for record in [string(b"", None), counter(None)] {
         let effect = run(nx, &record);
-        assert_eq!(effect, RmwEffect::none(RmwReply::Nil));
+        assert_eq!(effect, RmwEffect::reply_only(RmwReply::Nil));
     }
 }
 
 #[test]
 fn set_xx_writes_only_live_keys() {
     let xx = set(SetCondition::Xx, ExpiryChange::At(SOON), false);
-    assert_eq!(run(xx, &Record::ABSENT), RmwEffect::none(RmwReply::Nil));
-    assert_eq!(run(xx, &expired()), RmwEffect::none(RmwReply::Nil));
+    assert_eq!(run(xx, &Record::ABSENT), RmwEffect::reply_only(RmwReply::Nil));
+    assert_eq!(run(xx, &expired()), RmwEffect::reply_only(RmwReply::Nil));
     let (record, reply) = after(xx, &counter(None));
     assert_eq!((visible(&record), reply), (live(b"new", Some(SOON)), RmwReply::Done));
 }
 
 #[test]
-fn set_get_replies_the_old_value_whether_or_not_it_writes() {
+fn set_get_returns_the_old_value_whether_or_not_it_writes() {
     let get = |condition| set(condition, ExpiryChange::Clear, true);
     let (record, reply) = after(get(SetCondition::Always), &string(b"old", Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"new", None), bytes(b"old")));
     assert_eq!(after(get(SetCondition::Always), &Record::ABSENT).1, RmwReply::Nil);
     let rejected = run(get(SetCondition::Nx), &counter(None));
-    assert_eq!(rejected, RmwEffect::none(bytes(b"17")));
+    assert_eq!(rejected, RmwEffect::reply_only(bytes(b"17")));
     let (record, reply) = after(get(SetCondition::Nx), &Record::ABSENT);
     assert_eq!((visible(&record), reply), (live(b"new", None), RmwReply::Nil));
-    assert_eq!(run(get(SetCondition::Xx), &Record::ABSENT), RmwEffect::none(RmwReply::Nil));
+    assert_eq!(run(get(SetCondition::Xx), &Record::ABSENT), RmwEffect::reply_only(RmwReply::Nil));
 }
 
 #[test]
@@ -134,10 +134,10 @@ fn set_with_a_past_expiry_deletes() {
 }
 
 #[test]
-fn getdel_replies_and_deletes() {
+fn getdel_returns_the_value_and_deletes_the_key() {
     let (record, reply) = after(Rmw::GetDelete, &counter(Some(SOON)));
     assert_eq!((visible(&record), reply), (None, bytes(b"17")));
-    assert_eq!(run(Rmw::GetDelete, &Record::ABSENT), RmwEffect::none(RmwReply::Nil));
+    assert_eq!(run(Rmw::GetDelete, &Record::ABSENT), RmwEffect::reply_only(RmwReply::Nil));
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn getex_changes_only_the_expiry() {
 }
 
 #[test]
-fn append_joins_and_keeps_the_expiry() {
+fn append_concatenates_and_keeps_the_expiry() {
     let (record, reply) = after(append(b"lo"), &string(b"hel", Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"hello", Some(SOON)), RmwReply::Integer(5)));
     let (record, reply) = after(append(b"0"), &counter(None));
@@ -173,7 +173,7 @@ fn setrange_overwrites_and_pads() {
     for record in [Record::ABSENT, string(b"abc", None)] {
         let length = visible(&record).map_or(0, |(value, _)| value.len() as i64);
         let effect = run(set_range(u64::MAX, b""), &record);
-        assert_eq!(effect, RmwEffect::none(RmwReply::Integer(length)));
+        assert_eq!(effect, RmwEffect::reply_only(RmwReply::Integer(length)));
     }
 }
 
@@ -197,7 +197,7 @@ fn strings_grow_up_to_the_request_limit_and_never_past_the_global_limit() {
 }
 
 #[test]
-fn strings_have_the_form_that_redis_gives_them() {
+fn string_encodings_match_redis() {
     let edits = [append(b""), set_range(0, b"1"), Rmw::SetBit { offset: 3, bit: true }];
     let raw = after(edits[1], &Record::ABSENT).0;
     for record in edits.map(|edit| after(edit, &string(b"17", Some(SOON))).0) {
@@ -229,7 +229,7 @@ fn setbit_counts_from_the_most_significant_bit() {
     let (record, reply) = after(bit(7, false), &record);
     assert_eq!((visible(&record), reply), (live(b"\0", None), RmwReply::Integer(1)));
     assert_eq!(visible(&after(bit(17, false), &record).0), live(b"\0\0\0", None));
-    assert_eq!(run(bit(3, false), &record), RmwEffect::none(RmwReply::Integer(0)));
+    assert_eq!(run(bit(3, false), &record), RmwEffect::reply_only(RmwReply::Integer(0)));
     assert_eq!(visible(&after(bit(6, true), &string(b"a", Some(SOON))).0), live(b"c", Some(SOON)));
 }
 
@@ -257,7 +257,7 @@ fn bitfield_extends_the_string_to_the_last_written_field() {
     );
     let read = steps(&[(BitAction::Get, 6, 0)]);
     let effect = run(Rmw::BitField { steps: &read }, &record);
-    assert_eq!(effect, RmwEffect::none(replies(vec![CollectionReply::Integer(4)])));
+    assert_eq!(effect, RmwEffect::reply_only(replies(vec![CollectionReply::Integer(4)])));
     let far = steps(&[(BitAction::Set, STRING_BYTES_MAX * 8 - 3, 1)]);
     let rejected = apply(&Rmw::BitField { steps: &far }, &Record::ABSENT, NOW, ACTOR);
     assert_eq!(rejected, Err(RmwError::TooLong));
@@ -319,14 +319,14 @@ fn add_float_writes_text_and_keeps_the_expiry() {
 }
 
 #[test]
-fn delete_replies_whether_the_key_existed() {
+fn delete_reports_whether_the_key_existed() {
     for record in [string(b"v", None), counter(Some(SOON))] {
         let (record, reply) = after(Rmw::Delete, &record);
         assert_eq!((visible(&record), reply), (None, RmwReply::Integer(1)));
     }
     for record in [Record::ABSENT, expired(), Record::from_register(version(5), None, None)] {
         let effect = run(Rmw::Delete, &record);
-        assert_eq!(effect, RmwEffect::none(RmwReply::Integer(0)));
+        assert_eq!(effect, RmwEffect::reply_only(RmwReply::Integer(0)));
     }
 }
 
@@ -338,7 +338,7 @@ fn conditional_deletes_preserve_concurrent_writes() {
     assert_eq!(run(at(6), &Record::ABSENT).reply, RmwReply::Integer(0));
     let equal = |value| Rmw::DeleteIfEqual { value };
     assert_eq!(visible(&after(equal(b"17"), &counter(None)).0), None);
-    assert_eq!(run(equal(b"16"), &counter(None)), RmwEffect::none(RmwReply::Integer(0)));
+    assert_eq!(run(equal(b"16"), &counter(None)), RmwEffect::reply_only(RmwReply::Integer(0)));
     assert_eq!(run(equal(b""), &Record::ABSENT).reply, RmwReply::Integer(0));
 }
 
@@ -367,7 +367,7 @@ fn expire_in_the_past_deletes_and_expire_of_an_absent_key_does_nothing() {
     let expire = |at| Rmw::Expire { at, condition: ExpireCondition::Always };
     let (record, reply) = after(expire(NOW), &string(b"v", None));
     assert_eq!((visible(&record), reply), (None, RmwReply::Integer(1)));
-    assert_eq!(run(expire(SOON), &Record::ABSENT), RmwEffect::none(RmwReply::Integer(0)));
+    assert_eq!(run(expire(SOON), &Record::ABSENT), RmwEffect::reply_only(RmwReply::Integer(0)));
     assert_eq!(visible(&after(expire(SOON), &counter(None)).0), live(b"17", Some(SOON)));
 }
 
@@ -376,7 +376,7 @@ fn persist_removes_an_expiry_once() {
     let (record, reply) = after(Rmw::Persist, &counter(Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"17", None), RmwReply::Integer(1)));
     for record in [record, Record::ABSENT, expired()] {
-        assert_eq!(run(Rmw::Persist, &record), RmwEffect::none(RmwReply::Integer(0)));
+        assert_eq!(run(Rmw::Persist, &record), RmwEffect::reply_only(RmwReply::Integer(0)));
     }
 }
 
@@ -397,29 +397,32 @@ fn any_expiry() -> impl Strategy<Value = ExpiryChange> {
 }
 
 /// Builds the RMW variant that `kind` selects, and fills its fields from the other arguments.
-fn rmw_of(kind: u8, value: &[u8], number: i64, expiry: ExpiryChange, get: bool) -> Rmw<'_> {
-    let size = number.unsigned_abs();
-    let condition = [SetCondition::Always, SetCondition::Nx, SetCondition::Xx][(size % 3) as usize];
+fn build_rmw(kind: u8, value: &[u8], number: i64, expiry: ExpiryChange, get: bool) -> Rmw<'_> {
+    let magnitude = number.unsigned_abs();
+    let condition = [SetCondition::Always, SetCondition::Nx, SetCondition::Xx][(magnitude % 3) as usize];
     match kind % 13 {
         0 => {
-            let form = [None, Some(StringEncoding::Text), Some(StringEncoding::Raw)][(size % 5 % 3) as usize];
-            Rmw::Set { value, form, condition, expiry, get }
+            let encoding =
+                [None, Some(StringEncoding::Text), Some(StringEncoding::Raw)][(magnitude % 5 % 3) as usize];
+            Rmw::Set { value, encoding, condition, expiry, get }
         }
         1 => Rmw::GetDelete,
         2 => Rmw::GetExpire { expiry },
         3 => append(value),
-        4 => set_range(size % 50, value),
-        5 => Rmw::SetBit { offset: size % 200, bit: get },
+        4 => set_range(magnitude % 50, value),
+        5 => Rmw::SetBit { offset: magnitude % 200, bit: get },
         6 => Rmw::Add { delta: number },
         7 => Rmw::AddFloat { delta: value },
         8 => Rmw::Delete,
-        9 => Rmw::DeleteIfVersion { version: version(size) },
-        10 if get => Rmw::SetIfVersion { version: version(size), value, expiry: Some(UnixMillis(size)) },
+        9 => Rmw::DeleteIfVersion { version: version(magnitude) },
+        10 if get => {
+            Rmw::SetIfVersion { version: version(magnitude), value, expiry: Some(UnixMillis(magnitude)) }
+        }
         10 => Rmw::DeleteIfEqual { value },
         11 => {
             use ExpireCondition::{Always, Gt, Lt, Nx, Xx, XxLt};
-            let condition = [Always, Nx, Xx, Gt, Lt, XxLt][(size % 6) as usize];
-            Rmw::Expire { at: UnixMillis(size % 3_000), condition }
+            let condition = [Always, Nx, Xx, Gt, Lt, XxLt][(magnitude % 6) as usize];
+            Rmw::Expire { at: UnixMillis(magnitude % 3_000), condition }
         }
         _ => Rmw::Persist,
     }
@@ -430,7 +433,7 @@ proptest! {
     fn rmws_round_trip(
         kind in any::<u8>(), value in any_value(), number in any::<i64>(), expiry in any_expiry(), get in any::<bool>(),
     ) {
-        let rmw = rmw_of(kind, &value, number, expiry, get);
+        let rmw = build_rmw(kind, &value, number, expiry, get);
         let mut wire = Vec::new();
         rmw.encode(&mut wire);
         prop_assert_eq!(Rmw::decode(&wire), Ok(rmw));
@@ -446,7 +449,7 @@ proptest! {
     }
 
     #[test]
-    fn hostile_bytes_decode_to_an_error_or_to_themselves(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
+    fn arbitrary_bytes_are_rejected_or_round_trip(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
         let mut wire = Vec::new();
         if let Ok(rmw) = Rmw::decode(&bytes) {
             rmw.encode(&mut wire);
@@ -466,13 +469,13 @@ proptest! {
 
     /// To clients, a key under any sequence of RMWs behaves like an optional string with an expiry.
     #[test]
-    fn histories_agree_with_a_string_variable(
+    fn sequences_of_rmws_match_a_model_of_a_string(
         steps in prop::collection::vec((any::<u8>(), any_value(), -500i64..500, any_expiry(), any::<bool>()), 1..30),
     ) {
         let mut record = Record::ABSENT;
         let mut model: Option<(Vec<u8>, Option<UnixMillis>)> = None;
         for (kind, value, number, expiry, get) in steps {
-            let rmw = rmw_of(kind, &value, number, expiry, get);
+            let rmw = build_rmw(kind, &value, number, expiry, get);
             if let Ok(effect) = apply(&rmw, &record, NOW, ACTOR) {
                 model = model_after(model, &rmw, &effect.reply);
                 record = after(rmw, &record).0;
@@ -482,12 +485,12 @@ proptest! {
     }
 }
 
-type Variable = Option<(Vec<u8>, Option<UnixMillis>)>;
+type ModelValue = Option<(Vec<u8>, Option<UnixMillis>)>;
 
 /// The model's state after `rmw`. For some conditional RMWs, `reply` shows whether the condition held.
-fn model_after(old: Variable, rmw: &Rmw<'_>, reply: &RmwReply) -> Variable {
+fn model_after(old: ModelValue, rmw: &Rmw<'_>, reply: &RmwReply) -> ModelValue {
     let old_expiry = old.as_ref().and_then(|(_, expiry)| *expiry);
-    let changed = |effect: ExpiryChange| match effect {
+    let new_expiry = |change: ExpiryChange| match change {
         ExpiryChange::Keep => old_expiry,
         ExpiryChange::Clear => None,
         ExpiryChange::At(at) => Some(at),
@@ -498,7 +501,7 @@ fn model_after(old: Variable, rmw: &Rmw<'_>, reply: &RmwReply) -> Variable {
         text.resize(text.len().max(length), 0);
         text
     };
-    let done = *reply == RmwReply::Integer(1);
+    let succeeded = *reply == RmwReply::Integer(1);
     let new = match *rmw {
         Rmw::Set { value, condition, expiry, .. } => {
             let is_satisfied = match condition {
@@ -506,10 +509,10 @@ fn model_after(old: Variable, rmw: &Rmw<'_>, reply: &RmwReply) -> Variable {
                 SetCondition::Nx => old.is_none(),
                 SetCondition::Xx => old.is_some(),
             };
-            if is_satisfied { Some((value.to_vec(), changed(expiry))) } else { old.clone() }
+            if is_satisfied { Some((value.to_vec(), new_expiry(expiry))) } else { old.clone() }
         }
         Rmw::GetDelete => None,
-        Rmw::GetExpire { expiry } => old.clone().map(|(value, _)| (value, changed(expiry))),
+        Rmw::GetExpire { expiry } => old.clone().map(|(value, _)| (value, new_expiry(expiry))),
         Rmw::Append { value, .. } => Some(([&text(), value].concat(), old_expiry)),
         Rmw::SetRange { value: b"", .. } => old.clone(),
         Rmw::SetRange { offset, value, .. } => {
@@ -534,11 +537,11 @@ fn model_after(old: Variable, rmw: &Rmw<'_>, reply: &RmwReply) -> Variable {
             Some((sum.clone(), old_expiry))
         }
         Rmw::Delete => None,
-        Rmw::DeleteIfVersion { .. } => old.clone().filter(|_| !done),
+        Rmw::DeleteIfVersion { .. } => old.clone().filter(|_| !succeeded),
         Rmw::SetIfVersion { value, expiry, .. } if *reply == RmwReply::Done => Some((value.to_vec(), expiry)),
         Rmw::SetIfVersion { .. } => old.clone(),
         Rmw::DeleteIfEqual { value } => old.clone().filter(|(old, _)| old != value),
-        Rmw::Expire { at, .. } if done => old.clone().map(|(value, _)| (value, Some(at))),
+        Rmw::Expire { at, .. } if succeeded => old.clone().map(|(value, _)| (value, Some(at))),
         Rmw::Expire { .. } => old.clone(),
         Rmw::Persist => old.clone().map(|(value, _)| (value, None)),
         Rmw::SetSibling { .. } | Rmw::DeleteSiblings { .. } => {

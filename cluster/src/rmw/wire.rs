@@ -37,13 +37,13 @@ impl<'a> Rmw<'a> {
     /// Appends the encoding to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match *self {
-            Rmw::Set { value, form, condition, expiry, get } => {
-                out.extend_from_slice(&[SET, condition as u8, u8::from(get), StringEncoding::code(form)]);
+            Rmw::Set { value, encoding, condition, expiry, get } => {
+                out.extend_from_slice(&[SET, condition as u8, u8::from(get), StringEncoding::code(encoding)]);
                 put_expiry(out, expiry);
                 out.extend_from_slice(value);
             }
             Rmw::SetIfVersion { version, value, expiry } => {
-                put_tail(out, SET_IF_VERSION, &version.hlc.0.to_le_bytes());
+                put_tagged(out, SET_IF_VERSION, &version.hlc.0.to_le_bytes());
                 out.extend_from_slice(&version.node.to_le_bytes());
                 put_expiry(out, expiry.map_or(ExpiryChange::Clear, ExpiryChange::At));
                 out.extend_from_slice(value);
@@ -54,11 +54,11 @@ impl<'a> Rmw<'a> {
                 put_expiry(out, expiry);
             }
             Rmw::Append { value, bytes_max } => {
-                put_tail(out, APPEND, &bytes_max.to_le_bytes());
+                put_tagged(out, APPEND, &bytes_max.to_le_bytes());
                 out.extend_from_slice(value);
             }
             Rmw::SetRange { offset, value, bytes_max } => {
-                put_tail(out, SET_RANGE, &offset.to_le_bytes());
+                put_tagged(out, SET_RANGE, &offset.to_le_bytes());
                 out.extend_from_slice(&bytes_max.to_le_bytes());
                 out.extend_from_slice(value);
             }
@@ -66,15 +66,15 @@ impl<'a> Rmw<'a> {
                 out.extend_from_slice(&[SET_BIT, u8::from(bit)]);
                 out.extend_from_slice(&offset.to_le_bytes());
             }
-            Rmw::BitField { steps } => put_tail(out, BIT_FIELD, steps),
-            Rmw::Add { delta } => put_tail(out, ADD, &delta.to_le_bytes()),
-            Rmw::AddFloat { delta } => put_tail(out, ADD_FLOAT, delta),
+            Rmw::BitField { steps } => put_tagged(out, BIT_FIELD, steps),
+            Rmw::Add { delta } => put_tagged(out, ADD, &delta.to_le_bytes()),
+            Rmw::AddFloat { delta } => put_tagged(out, ADD_FLOAT, delta),
             Rmw::Delete => out.push(DELETE),
             Rmw::DeleteIfVersion { version } => {
-                put_tail(out, DELETE_IF_VERSION, &version.hlc.0.to_le_bytes());
+                put_tagged(out, DELETE_IF_VERSION, &version.hlc.0.to_le_bytes());
                 out.extend_from_slice(&version.node.to_le_bytes());
             }
-            Rmw::DeleteIfEqual { value } => put_tail(out, DELETE_IF_EQUAL, value),
+            Rmw::DeleteIfEqual { value } => put_tagged(out, DELETE_IF_EQUAL, value),
             Rmw::Expire { at, condition } => {
                 out.extend_from_slice(&[EXPIRE, condition as u8]);
                 out.extend_from_slice(&at.0.to_le_bytes());
@@ -88,8 +88,8 @@ impl<'a> Rmw<'a> {
                 put_expiry(out, expiry.map_or(ExpiryChange::Clear, ExpiryChange::At));
                 out.extend_from_slice(value);
             }
-            Rmw::DeleteSiblings { context } => put_tail(out, DELETE_SIBLINGS, context),
-            Rmw::Collection { commands } => put_tail(out, COLLECTION, commands),
+            Rmw::DeleteSiblings { context } => put_tagged(out, DELETE_SIBLINGS, context),
+            Rmw::Collection { commands } => put_tagged(out, COLLECTION, commands),
         }
     }
 
@@ -100,9 +100,9 @@ impl<'a> Rmw<'a> {
             SET => {
                 let condition = reader.set_condition()?;
                 let get = reader.bool()?;
-                let form = StringEncoding::from_code(reader.u8()?).ok_or(MalformedRmw)?;
+                let encoding = StringEncoding::from_code(reader.u8()?).ok_or(MalformedRmw)?;
                 let expiry = reader.expiry()?;
-                Rmw::Set { value: reader.rest(), form, condition, expiry, get }
+                Rmw::Set { value: reader.rest(), encoding, condition, expiry, get }
             }
             GET_DELETE => Rmw::GetDelete,
             GET_EXPIRE => Rmw::GetExpire { expiry: reader.expiry()? },
@@ -120,7 +120,7 @@ impl<'a> Rmw<'a> {
             }
             BIT_FIELD => {
                 let steps = reader.rest();
-                bitfield::steps(steps).ok_or(MalformedRmw)?;
+                bitfield::decode_steps(steps).ok_or(MalformedRmw)?;
                 Rmw::BitField { steps }
             }
             ADD => Rmw::Add { delta: reader.i64()? },
@@ -141,11 +141,11 @@ impl<'a> Rmw<'a> {
                 let (context, expiry) = (reader.context()?, reader.new_expiry()?);
                 Rmw::SetSibling { context, value: reader.rest(), expiry }
             }
-            DELETE_SIBLINGS => Rmw::DeleteSiblings { context: checked(reader.rest())? },
+            DELETE_SIBLINGS => Rmw::DeleteSiblings { context: validate_context(reader.rest())? },
             COLLECTION => Rmw::Collection { commands: reader.rest() },
             _ => return Err(MalformedRmw),
         };
-        reader.end()?;
+        reader.expect_end()?;
         Ok(rmw)
     }
 }
@@ -164,15 +164,15 @@ impl RmwReply {
         match self {
             RmwReply::Done => out.push(DONE),
             RmwReply::Nil => out.push(NIL),
-            RmwReply::Integer(number) => put_tail(out, INTEGER, &number.to_le_bytes()),
-            RmwReply::Bytes(bytes) => put_tail(out, BYTES, bytes),
+            RmwReply::Integer(number) => put_tagged(out, INTEGER, &number.to_le_bytes()),
+            RmwReply::Bytes(bytes) => put_tagged(out, BYTES, bytes),
             RmwReply::Replies(results) => {
                 out.push(REPLIES);
                 for result in results {
                     let mut encoded = Vec::new();
                     match result {
                         Ok(result) => result.encode(&mut encoded),
-                        Err(CollectionError(text)) => put_tail(&mut encoded, ERROR, text.as_bytes()),
+                        Err(CollectionError(text)) => put_tagged(&mut encoded, ERROR, text.as_bytes()),
                     }
                     varint::put(out, encoded.len() as u64);
                     out.extend_from_slice(&encoded);
@@ -195,19 +195,19 @@ impl RmwReply {
                     let (length, after) = varint::take(rest).ok_or(MalformedRmw)?;
                     let length = usize::try_from(length).map_err(|_| MalformedRmw)?;
                     let (encoded, after) = after.split_at_checked(length).ok_or(MalformedRmw)?;
-                    results.push(decode_reply(encoded)?);
+                    results.push(decode_collection_result(encoded)?);
                     rest = after;
                 }
                 RmwReply::Replies(results)
             }
             _ => return Err(MalformedRmw),
         };
-        reader.end()?;
+        reader.expect_end()?;
         Ok(reply)
     }
 }
 
-fn decode_reply(bytes: &[u8]) -> Result<Result<CollectionReply, CollectionError>, MalformedRmw> {
+fn decode_collection_result(bytes: &[u8]) -> Result<Result<CollectionReply, CollectionError>, MalformedRmw> {
     if let Some((&ERROR, text)) = bytes.split_first() {
         let text = String::from_utf8(text.to_vec()).map_err(|_| MalformedRmw)?;
         return Ok(Err(CollectionError(text.into())));
@@ -252,21 +252,21 @@ impl RmwError {
     }
 }
 
-fn put_tail(out: &mut Vec<u8>, tag: u8, tail: &[u8]) {
+fn put_tagged(out: &mut Vec<u8>, tag: u8, payload: &[u8]) {
     out.push(tag);
-    out.extend_from_slice(tail);
+    out.extend_from_slice(payload);
 }
 
 fn put_expiry(out: &mut Vec<u8>, expiry: ExpiryChange) {
     match expiry {
         ExpiryChange::Keep => out.push(0),
         ExpiryChange::Clear => out.push(1),
-        ExpiryChange::At(at) => put_tail(out, 2, &at.0.to_le_bytes()),
+        ExpiryChange::At(at) => put_tagged(out, 2, &at.0.to_le_bytes()),
     }
 }
 
 /// Returns `context` if it is a valid encoded [`CausalContext`].
-fn checked(context: &[u8]) -> Result<&[u8], MalformedRmw> {
+fn validate_context(context: &[u8]) -> Result<&[u8], MalformedRmw> {
     CausalContext::decode(context).map(|_| context).map_err(|_| MalformedRmw)
 }
 
@@ -347,14 +347,14 @@ impl<'a> Reader<'a> {
         let length = usize::try_from(u32::from_le_bytes(self.array()?)).map_err(|_| MalformedRmw)?;
         let (context, rest) = self.0.split_at_checked(length).ok_or(MalformedRmw)?;
         self.0 = rest;
-        checked(context)
+        validate_context(context)
     }
 
     fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.0)
     }
 
-    fn end(&self) -> Result<(), MalformedRmw> {
+    fn expect_end(&self) -> Result<(), MalformedRmw> {
         if self.0.is_empty() { Ok(()) } else { Err(MalformedRmw) }
     }
 }

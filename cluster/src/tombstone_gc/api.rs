@@ -32,9 +32,9 @@ pub struct GcStatus {
     /// Keys examined.
     pub keys_examined: u64,
     /// Keys removed.
-    pub keys: u64,
+    pub keys_purged: u64,
     /// Rows removed.
-    pub rows: u64,
+    pub rows_purged: u64,
     /// Slots with dead rows that have yet to be removed.
     pub slots_waiting: usize,
     /// The lowest `hidden` watermark among this node's slots; [`Hlc::ZERO`] if any slot has none.

@@ -37,11 +37,11 @@ use crate::wire::{Malformed, Reader, put_count};
 pub const VOTES_MAX: usize = 16;
 /// Cap on the time counted between two steps. A longer gap means that the process was frozen and observed
 /// nothing.
-const STEP_MAX: Duration = Duration::from_secs(10);
+const STEP_GAP_MAX: Duration = Duration::from_secs(10);
 /// Downtimes are persisted this many times per grace period, but at most once per `SAVE_INTERVAL_MIN`. A
 /// crash loses up to one interval.
 const SAVES_PER_GRACE: u32 = 72;
-const SAVE_EVERY_MIN: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const VERSION: u8 = 1;
 /// Maximum number of entries in the persisted record.
 const DOWNTIMES_MAX: usize = crate::topology::MEMBERS_MAX;
@@ -62,7 +62,7 @@ pub struct ObservedMember {
     /// Its latest incarnation in the topology document.
     pub incarnation: u64,
     /// Whether it has published a retention floor, which implies that its data is complete.
-    pub is_complete: bool,
+    pub has_complete_data: bool,
     /// Its expiry votes.
     pub votes: Vec<ExpiryVote>,
 }
@@ -122,13 +122,13 @@ impl DowntimeTracker {
         ring: &Ring,
         observed: &BTreeMap<NodeId, ObservedMember>,
         expired_members: &BTreeSet<NodeId>,
-        is_complete: bool,
+        has_complete_data: bool,
     ) -> Vec<MemberExpiryEffect> {
-        let elapsed = now.since(self.stepped_at).min(STEP_MAX);
+        let elapsed = now.since(self.stepped_at).min(STEP_GAP_MAX);
         self.stepped_at = now;
-        let up = 1 + observed.values().filter(|observed| observed.is_up).count();
-        let is_majority = 2 * up > ring.members().len();
-        self.accrue(elapsed, is_majority, observed, expired_members);
+        let up_count = 1 + observed.values().filter(|observed| observed.is_up).count();
+        let sees_majority = 2 * up_count > ring.members().len();
+        self.accrue(elapsed, sees_majority, observed, expired_members);
         let overdue = self.downtimes.iter().filter(|(_, downtime)| downtime.duration >= grace);
         self.votes = overdue
             .map(|(&member, downtime)| ExpiryVote { member, incarnation: downtime.incarnation })
@@ -139,7 +139,7 @@ impl DowntimeTracker {
             (self.saved_at, self.saved) = (now, self.downtimes.keys().copied().collect());
             effects.push(MemberExpiryEffect::Save(self.encode()));
         }
-        if is_majority && is_complete {
+        if sees_majority && has_complete_data {
             let agreed = self.votes.iter().find(|vote| may_expire(**vote, ring, observed, expired_members));
             effects.extend(agreed.map(|vote| MemberExpiryEffect::Expire(*vote)));
         }
@@ -149,7 +149,7 @@ impl DowntimeTracker {
     fn accrue(
         &mut self,
         elapsed: Duration,
-        is_majority: bool,
+        sees_majority: bool,
         observed: &BTreeMap<NodeId, ObservedMember>,
         expired_members: &BTreeSet<NodeId>,
     ) {
@@ -160,12 +160,12 @@ impl DowntimeTracker {
         for (&member, observed) in
             observed.iter().filter(|(member, _)| **member != self.node && is_down(member))
         {
-            let fresh = Downtime { incarnation: observed.incarnation, duration: Duration::ZERO };
-            let downtime = self.downtimes.entry(member).or_insert(fresh);
+            let zero_downtime = Downtime { incarnation: observed.incarnation, duration: Duration::ZERO };
+            let downtime = self.downtimes.entry(member).or_insert(zero_downtime);
             if downtime.incarnation != observed.incarnation {
-                *downtime = fresh;
+                *downtime = zero_downtime;
             }
-            if is_majority {
+            if sees_majority {
                 downtime.duration += elapsed;
             }
         }
@@ -173,8 +173,8 @@ impl DowntimeTracker {
 
     fn needs_save(&self, now: MonoMicros, grace: Duration) -> bool {
         let has_changed = !self.saved.iter().eq(self.downtimes.keys());
-        let every = (grace / SAVES_PER_GRACE).max(SAVE_EVERY_MIN);
-        has_changed || (!self.downtimes.is_empty() && now.since(self.saved_at) >= every)
+        let save_interval = (grace / SAVES_PER_GRACE).max(SAVE_INTERVAL_MIN);
+        has_changed || (!self.downtimes.is_empty() && now.since(self.saved_at) >= save_interval)
     }
 
     /// `version u8 = 1 | count u16 × { member, incarnation, milliseconds: u64 }`, little-endian, ascending by
@@ -202,8 +202,9 @@ fn may_expire(
 ) -> bool {
     let mut others =
         observed.iter().filter(|(member, _)| **member != vote.member && !expired_members.contains(member));
-    let agree = others.all(|(_, other)| other.is_up && other.is_complete && other.votes.contains(&vote));
-    agree
+    let all_agree =
+        others.all(|(_, other)| other.is_up && other.has_complete_data && other.votes.contains(&vote));
+    all_agree
         && (0..SLOTS).filter(|&slot| ring.is_replica(vote.member, slot)).all(|slot| {
             let others = ring.replicas(slot).iter().filter(|&&replica| replica != vote.member);
             let (all, expired) = others.fold((0, 0), |(all, expired), replica| {

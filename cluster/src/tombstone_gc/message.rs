@@ -49,7 +49,7 @@ pub struct RangeReport {
 /// One part of a replica's progress report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GcMessage {
-    pub number: u64,
+    pub report_number: u64,
     pub part: u16,
     pub is_last: bool,
     /// Sorted by slot.
@@ -58,10 +58,10 @@ pub struct GcMessage {
 
 impl GcMessage {
     /// Splits `reports` into messages.
-    pub(super) fn split(number: u64, reports: &[RangeReport]) -> impl Iterator<Item = GcMessage> + '_ {
+    pub(super) fn split(report_number: u64, reports: &[RangeReport]) -> impl Iterator<Item = GcMessage> + '_ {
         let parts = reports.len().div_ceil(REPORTS_MAX);
         reports.chunks(REPORTS_MAX).enumerate().map(move |(part, reports)| GcMessage {
-            number,
+            report_number,
             // There are never more parts than slots.
             part: u16::try_from(part).unwrap_or(u16::MAX),
             is_last: part + 1 == parts,
@@ -71,7 +71,7 @@ impl GcMessage {
 
     /// Encodes the message.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = self.number.to_le_bytes().to_vec();
+        let mut out = self.report_number.to_le_bytes().to_vec();
         out.extend_from_slice(&self.part.to_le_bytes());
         out.push(u8::from(self.is_last));
         put_count(&mut out, self.reports.len());
@@ -88,7 +88,7 @@ impl GcMessage {
     /// Decodes a message that spans all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<GcMessage, Malformed> {
         let mut reader = Reader::new(bytes);
-        let (number, part, is_last) = (reader.u64()?, reader.u16()?, reader.bool()?);
+        let (report_number, part, is_last) = (reader.u64()?, reader.u16()?, reader.bool()?);
         let reports = reader.list(REPORTS_MAX, |reader| {
             let (first, last) = (reader.u16()?, reader.u16()?);
             let [verified, hidden, settled] = [reader.u64()?, reader.u64()?, reader.u64()?].map(Hlc);
@@ -97,6 +97,6 @@ impl GcMessage {
         reader.end()?;
         let is_valid = reports.iter().all(|report| report.first <= report.last && report.last < SLOTS)
             && reports.is_sorted_by(|a, b| a.last < b.first);
-        if is_valid { Ok(GcMessage { number, part, is_last, reports }) } else { Err(Malformed) }
+        if is_valid { Ok(GcMessage { report_number, part, is_last, reports }) } else { Err(Malformed) }
     }
 }

@@ -65,7 +65,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before a failed step is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Polling interval while a step is running.
-const WAIT_RUNNING: Duration = Duration::from_secs(1);
+const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// This node's GC progress in one slot.
 #[derive(Clone, Copy, Debug, Default)]
@@ -106,14 +106,14 @@ pub struct TombstoneGc {
     /// Indexed by slot.
     slot_states: Vec<SlotState>,
     started_at: MonoMicros,
-    peers: PeerReports,
+    peer_reports: PeerReports,
     /// Slots with rows to remove, and the progress of each pass.
-    waiting: BTreeMap<Slot, Pass>,
+    pending_passes: BTreeMap<Slot, Pass>,
     /// Round-robin cursor into `pending_passes`.
     cursor: Slot,
     removal: Removal,
     /// Watermarks that are being persisted.
-    raising: Option<Vec<(Slot, GcWatermark)>>,
+    raising_watermarks: Option<Vec<(Slot, GcWatermark)>>,
     round: Round,
     check_at: MonoMicros,
     report_at: MonoMicros,
@@ -145,7 +145,8 @@ impl TombstoneGc {
         let state: Vec<SlotState> = (0..SLOTS).map(state).collect();
         // The last removal pass may not have completed before the restart, so repeat it.
         let unfinished = (0..SLOTS).zip(&state).filter(|(_, state)| state.watermark.purged > Hlc::ZERO);
-        let waiting = unfinished.map(|(slot, state)| (slot, Pass::new(state.watermark.purged))).collect();
+        let pending_passes =
+            unfinished.map(|(slot, state)| (slot, Pass::new(state.watermark.purged))).collect();
         TombstoneGc {
             node,
             grace,
@@ -153,11 +154,11 @@ impl TombstoneGc {
             expired_members: BTreeSet::new(),
             slot_states: state,
             started_at: now,
-            peers: PeerReports::default(),
-            waiting,
+            peer_reports: PeerReports::default(),
+            pending_passes,
             cursor: 0,
             removal: Removal::Idle { until: now },
-            raising: None,
+            raising_watermarks: None,
             round: Round::default(),
             check_at: now,
             report_at: now,
@@ -171,7 +172,7 @@ impl TombstoneGc {
         if Arc::ptr_eq(&ring, &self.ring) {
             return;
         }
-        self.peers.retain_members(&ring);
+        self.peer_reports.retain_members(&ring);
         self.ring = ring;
     }
 
@@ -188,7 +189,7 @@ impl TombstoneGc {
 
     /// Discards the reports of `peer`, which is down: they may no longer hold when it returns.
     pub fn peer_down(&mut self, peer: NodeId) {
-        self.peers.remove(peer);
+        self.peer_reports.remove(peer);
     }
 
     /// Handles a message from the peer `from`.
@@ -198,7 +199,7 @@ impl TombstoneGc {
     pub fn receive(&mut self, now: MonoMicros, from: NodeId, bytes: &[u8]) -> Result<(), Malformed> {
         let message = GcMessage::decode(bytes)?;
         let is_from_peer = self.ring.contains(from) && from != self.node;
-        if is_from_peer && self.peers.receive(now, from, message) {
+        if is_from_peer && self.peer_reports.receive(now, from, message) {
             self.check_at = self.check_at.min(now);
         }
         Ok(())
@@ -214,32 +215,32 @@ impl TombstoneGc {
         retention_floors: &BTreeMap<NodeId, Hlc>,
         effects: &mut Vec<GcEffect>,
     ) {
-        if now.mono >= self.check_at && self.raising.is_none() {
+        if now.mono >= self.check_at && self.raising_watermarks.is_none() {
             let retention_floor = self.min_retention_floor(now, retention_floors);
             self.check_slots(now, verified, retention_floor, effects);
         }
         if now.mono >= self.report_at {
             self.report_at = now.mono + REPORT_INTERVAL;
-            self.report(effects);
+            self.send_reports(effects);
         }
-        self.remove(now.mono, effects);
+        self.start_removal_step(now.mono, effects);
     }
 
     /// Handles the result of [`GcEffect::RaiseWatermarks`]. `is_stored` is `true` if the watermarks are
     /// durable, and `false` if the store failed.
-    pub fn raised(&mut self, now: MonoMicros, clock: Hlc, is_stored: bool) {
-        let Some(raised) = self.raising.take() else { return };
+    pub fn on_watermarks_raised(&mut self, now: MonoMicros, clock: Hlc, is_stored: bool) {
+        let Some(watermarks) = self.raising_watermarks.take() else { return };
         if !is_stored {
             self.check_at = now + RETRY_DELAY;
             return;
         }
-        for (slot, watermark) in raised {
+        for (slot, watermark) in watermarks {
             let Some(state) = self.slot_states.get_mut(usize::from(slot)) else { continue };
             if watermark.counted > state.watermark.counted {
                 state.counted_at = clock;
             }
             if watermark.purged > state.watermark.purged {
-                self.waiting.insert(slot, Pass::new(watermark.purged));
+                self.pending_passes.insert(slot, Pass::new(watermark.purged));
             }
             state.watermark = watermark;
         }
@@ -247,7 +248,7 @@ impl TombstoneGc {
     }
 
     /// Sends each peer this node's progress in the slots that both replicate.
-    fn report(&mut self, effects: &mut Vec<GcEffect>) {
+    fn send_reports(&mut self, effects: &mut Vec<GcEffect>) {
         let progress =
             |slot: Slot| self.slot_states.get(usize::from(slot)).copied().unwrap_or_default().report();
         let by_peer = build_reports(&self.ring, self.node, progress);
@@ -260,13 +261,14 @@ impl TombstoneGc {
     }
 
     /// The delay until [`step`](TombstoneGc::step) has work to do, unless an input arrives first.
-    pub fn wait(&self, now: MonoMicros) -> Duration {
-        let check = if self.raising.is_some() { now + WAIT_RUNNING } else { self.check_at };
-        let remove = match self.removal {
-            Removal::Idle { until } if !self.waiting.is_empty() => until,
-            _ => now + WAIT_RUNNING,
+    pub fn next_step_delay(&self, now: MonoMicros) -> Duration {
+        let check_at =
+            if self.raising_watermarks.is_some() { now + RUNNING_POLL_INTERVAL } else { self.check_at };
+        let remove_at = match self.removal {
+            Removal::Idle { until } if !self.pending_passes.is_empty() => until,
+            _ => now + RUNNING_POLL_INTERVAL,
         };
-        check.min(self.report_at).min(remove).since(now)
+        check_at.min(self.report_at).min(remove_at).since(now)
     }
 
     /// The current status.

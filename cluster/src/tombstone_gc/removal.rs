@@ -52,14 +52,15 @@ pub(super) enum Removal {
 
 impl TombstoneGc {
     /// Starts the next removal step, if one is due.
-    pub(super) fn remove(&mut self, now: MonoMicros, effects: &mut Vec<GcEffect>) {
-        self.status.slots_waiting = self.waiting.len();
+    pub(super) fn start_removal_step(&mut self, now: MonoMicros, effects: &mut Vec<GcEffect>) {
+        self.status.slots_waiting = self.pending_passes.len();
         if !matches!(self.removal, Removal::Idle { until } if until <= now) {
             return;
         }
         // Round-robin, so that slots queued again at the front cannot starve the later ones.
-        let next = self.waiting.range(self.cursor..).chain(self.waiting.range(..self.cursor));
-        let slots: Vec<(Slot, Pass)> = next.map(|(&slot, &pass)| (slot, pass)).take(STEP_SLOTS).collect();
+        let in_order =
+            self.pending_passes.range(self.cursor..).chain(self.pending_passes.range(..self.cursor));
+        let slots: Vec<(Slot, Pass)> = in_order.map(|(&slot, &pass)| (slot, pass)).take(STEP_SLOTS).collect();
         if slots.is_empty() {
             return;
         }
@@ -72,7 +73,7 @@ impl TombstoneGc {
 
     /// Handles a step that ran for `elapsed`. `results` has one entry for each slot that the step reached, in
     /// order, or is `None` if the step failed.
-    pub fn purged(&mut self, now: MonoMicros, elapsed: Duration, results: Option<Vec<PurgeStep>>) {
+    pub fn on_purged(&mut self, now: MonoMicros, elapsed: Duration, results: Option<Vec<PurgeStep>>) {
         let Removal::Running { slots } = &mut self.removal else { return };
         let slots = std::mem::take(slots);
         let Some(results) = results else {
@@ -81,7 +82,7 @@ impl TombstoneGc {
         };
         let mut pause = elapsed * PAUSE_FACTOR;
         for ((slot, pass), step) in slots.into_iter().zip(results) {
-            if self.purged_slot(slot, pass, step) {
+            if self.on_slot_purged(slot, pass, step) {
                 pause = pause.max(PAUSE_AFTER_BUSY);
             }
         }
@@ -90,25 +91,25 @@ impl TombstoneGc {
 
     /// Records the result for one slot. Returns whether the slot needs another pass because busy keys were
     /// skipped.
-    fn purged_slot(&mut self, slot: Slot, pass: Pass, step: PurgeStep) -> bool {
+    fn on_slot_purged(&mut self, slot: Slot, pass: Pass, step: PurgeStep) -> bool {
         self.cursor = slot;
         self.status.keys_examined += step.scanned as u64;
-        self.status.keys += step.keys as u64;
-        self.status.rows += step.rows as u64;
-        if self.waiting.get(&slot) != Some(&pass) {
+        self.status.keys_purged += step.keys as u64;
+        self.status.rows_purged += step.rows as u64;
+        if self.pending_passes.get(&slot) != Some(&pass) {
             // The watermark has advanced in the meantime, so the pass restarts.
             return false;
         }
         let is_partial = pass.is_partial || step.busy > 0;
         if step.next.is_some() {
-            self.waiting.insert(slot, Pass { from: step.next, is_partial, ..pass });
+            self.pending_passes.insert(slot, Pass { from: step.next, is_partial, ..pass });
             return false;
         }
         self.cursor = slot.saturating_add(1);
         if is_partial {
-            self.waiting.insert(slot, Pass::new(pass.watermark));
+            self.pending_passes.insert(slot, Pass::new(pass.watermark));
         } else {
-            self.waiting.remove(&slot);
+            self.pending_passes.remove(&slot);
             if let Some(state) = self.slot_states.get_mut(usize::from(slot)) {
                 state.removed = pass.watermark;
             }

@@ -11,7 +11,7 @@ use crate::ring::Ring;
 use crate::time::MonoMicros;
 
 /// How long a report stays valid: short enough that its sender is unlikely to have restarted with less data.
-pub(super) const TTL: Duration = Duration::from_secs(100);
+pub(super) const REPORT_TTL: Duration = Duration::from_secs(100);
 
 /// The latest report of one peer.
 #[derive(Debug, Default)]
@@ -20,10 +20,10 @@ struct PeerReport {
     reports: Vec<RangeReport>,
     /// A sum of its `hidden` and `settled` watermarks, which changes whenever one of them advances.
     checksum: u64,
-    at: MonoMicros,
+    received_at: MonoMicros,
     /// The parts received so far of an incomplete report, and its number.
     partial: Vec<RangeReport>,
-    number: u64,
+    report_number: u64,
     next_part: u16,
 }
 
@@ -35,17 +35,17 @@ impl PeerReports {
     /// Adds one part of a report by `from`, received at `now`. Returns whether it completes a report in which
     /// the peer's `hidden` or `settled` watermarks have advanced.
     pub(super) fn receive(&mut self, now: MonoMicros, from: NodeId, message: GcMessage) -> bool {
-        let GcMessage { number, part, is_last, reports } = message;
+        let GcMessage { report_number, part, is_last, reports } = message;
         let peer_report = self.0.entry(from).or_default();
         if part == 0 {
-            (peer_report.number, peer_report.next_part) = (number, 0);
+            (peer_report.report_number, peer_report.next_part) = (report_number, 0);
             peer_report.partial.clear();
         }
-        let follows = peer_report
+        let is_in_order = peer_report
             .partial
             .last()
             .is_none_or(|last| reports.first().is_none_or(|next| last.last < next.first));
-        if peer_report.number != number || peer_report.next_part != part || !follows {
+        if peer_report.report_number != report_number || peer_report.next_part != part || !is_in_order {
             return false;
         }
         peer_report.partial.extend(reports);
@@ -54,16 +54,17 @@ impl PeerReports {
             return false;
         }
         peer_report.reports = std::mem::take(&mut peer_report.partial);
-        peer_report.at = now;
+        peer_report.received_at = now;
         let checksum = progress_checksum(&peer_report.reports);
         std::mem::replace(&mut peer_report.checksum, checksum) != checksum
     }
 
     /// The progress of `peer` in `slot`, if reported within [`REPORT_TTL`].
     pub(super) fn get(&self, now: MonoMicros, peer: NodeId, slot: Slot) -> Option<SlotReport> {
-        let peer_report = self.0.get(&peer).filter(|peer_report| now.since(peer_report.at) <= TTL)?;
-        let at = peer_report.reports.partition_point(|report| report.last < slot);
-        peer_report.reports.get(at).filter(|report| report.first <= slot).map(|report| report.progress)
+        let peer_report =
+            self.0.get(&peer).filter(|peer_report| now.since(peer_report.received_at) <= REPORT_TTL)?;
+        let index = peer_report.reports.partition_point(|report| report.last < slot);
+        peer_report.reports.get(index).filter(|report| report.first <= slot).map(|report| report.progress)
     }
 
     /// Discards the report of `peer`.

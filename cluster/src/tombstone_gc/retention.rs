@@ -45,22 +45,23 @@ pub fn compute_floor(
         return Ok(Hlc::ZERO);
     }
     let mut oldest = store.hint_stats().iter().map(|stats| stats.oldest).fold(clock, Hlc::min);
-    let (actor, mut pins_old_record) = (holder.actor.current(), false);
+    let (actor, mut has_pinned_record) = (holder.actor.current(), false);
     let mut may_delete = |record: &Record| {
         let is_old = record.newest_version().hlc < delete_before;
         let is_pinned = is_old && has_own_cell(record, |other| other == actor);
-        pins_old_record |= is_pinned;
+        has_pinned_record |= is_pinned;
         is_old && !is_pinned
     };
     let mut slot = 0;
     while slot < SLOTS {
-        let end = (slot..SLOTS).find(|&at| is_foreign(at) != is_foreign(slot)).unwrap_or(SLOTS);
+        let end =
+            (slot..SLOTS).find(|&later_slot| is_foreign(later_slot) != is_foreign(slot)).unwrap_or(SLOTS);
         if is_foreign(slot) {
             oldest = oldest.min(delete_orphaned_rows(store, slot..end, &mut may_delete)?);
         }
         slot = end;
     }
-    if pins_old_record {
+    if has_pinned_record {
         holder.actor.rotate();
     }
     Ok(oldest)

@@ -16,9 +16,9 @@ const GRACE_MS: u64 = 600_000;
 const REPAIR_INTERVAL_MS: u64 = 300_000;
 const ALL_SLOTS: SlotRun = SlotRun { first: 0, last: SLOTS - 1 };
 
-fn ring(nodes: u64, factor: usize) -> Arc<Ring> {
+fn ring(nodes: u64, replication_factor: usize) -> Arc<Ring> {
     let member = |id| RingMember::new(NodeId(id), 8);
-    Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), factor))
+    Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), replication_factor))
 }
 
 struct Replica {
@@ -30,25 +30,32 @@ struct Replica {
 /// A cluster with instantaneous messages and steps.
 struct World {
     ring: Arc<Ring>,
-    at_ms: u64,
+    now_ms: u64,
     replicas: BTreeMap<NodeId, Replica>,
     retention_floors: BTreeMap<NodeId, Hlc>,
     down: BTreeSet<NodeId>,
 }
 
 impl World {
-    fn new(nodes: u64, factor: usize) -> World {
-        let ring = ring(nodes, factor);
+    fn new(nodes: u64, replication_factor: usize) -> World {
+        let ring = ring(nodes, replication_factor);
         let replica = |id| {
             let store = Store::in_memory();
-            let none = |_| GcWatermark::default();
-            let core = TombstoneGc::new(NodeId(id), GRACE, Arc::clone(&ring), none, MonoMicros(0), clock(0));
+            let no_watermarks = |_| GcWatermark::default();
+            let core = TombstoneGc::new(
+                NodeId(id),
+                GRACE,
+                Arc::clone(&ring),
+                no_watermarks,
+                MonoMicros(0),
+                clock(0),
+            );
             (NodeId(id), Replica { store, core, verified: VerifiedTimes::default() })
         };
         let replicas = (1..=nodes).map(replica).collect();
         World {
             ring: Arc::clone(&ring),
-            at_ms: 0,
+            now_ms: 0,
             replicas,
             retention_floors: BTreeMap::new(),
             down: BTreeSet::new(),
@@ -56,7 +63,7 @@ impl World {
     }
 
     fn now(&self) -> Now {
-        Now { mono: MonoMicros(self.at_ms * 1_000), wall: UnixMillis(START_MS + self.at_ms) }
+        Now { mono: MonoMicros(self.now_ms * 1_000), wall: UnixMillis(START_MS + self.now_ms) }
     }
 
     fn is_up(&self, node: NodeId) -> bool {
@@ -67,11 +74,11 @@ impl World {
     fn repair(&mut self, excluded: &[u64]) {
         let is_included = |node: &NodeId| self.is_up(*node) && !excluded.contains(&node.0);
         let included: Vec<NodeId> = self.replicas.keys().copied().filter(is_included).collect();
-        for &one in &included {
-            self.retention_floors.insert(one, clock(self.at_ms));
-            for &other in included.iter().filter(|&&other| other != one) {
-                let at = clock(self.at_ms);
-                self.replicas.get_mut(&one).unwrap().verified.record(other, &[ALL_SLOTS], at);
+        for &node in &included {
+            self.retention_floors.insert(node, clock(self.now_ms));
+            for &other in included.iter().filter(|&&other| other != node) {
+                let at = clock(self.now_ms);
+                self.replicas.get_mut(&node).unwrap().verified.record(other, &[ALL_SLOTS], at);
             }
         }
     }
@@ -79,8 +86,8 @@ impl World {
     /// Advances by `ms` in steps of one second, with periodic anti-entropy.
     fn run(&mut self, ms: u64, excluded: &[u64]) {
         for _ in 0..ms / 1_000 {
-            self.at_ms += 1_000;
-            if self.at_ms.is_multiple_of(REPAIR_INTERVAL_MS) {
+            self.now_ms += 1_000;
+            if self.now_ms.is_multiple_of(REPAIR_INTERVAL_MS) {
                 self.repair(excluded);
             }
             let nodes: Vec<NodeId> = self.replicas.keys().copied().filter(|&node| self.is_up(node)).collect();
@@ -113,27 +120,27 @@ impl World {
             }
             GcEffect::Send { .. } => {}
             GcEffect::RaiseWatermarks(raised) => {
-                let at = clock(self.at_ms);
+                let at = clock(self.now_ms);
                 let Replica { store, core, .. } = self.replicas.get_mut(&node).unwrap();
                 store.raise_gc_watermarks(&raised).unwrap();
-                core.raised(mono, at, true);
+                core.on_watermarks_raised(mono, at, true);
             }
             GcEffect::Purge { slots, keys } => {
                 let Replica { store, core, .. } = self.replicas.get_mut(&node).unwrap();
                 let steps = store.purge_slots(&slots, keys).unwrap();
-                core.purged(mono, Duration::ZERO, Some(steps));
+                core.on_purged(mono, Duration::ZERO, Some(steps));
             }
         }
     }
 
-    fn put(&self, nodes: &[u64], key: &[u8], at_ms: u64, value: Option<&[u8]>) {
+    fn put(&self, nodes: &[u64], key: &[u8], now_ms: u64, value: Option<&[u8]>) {
         for node in nodes {
             let store = &self.replicas[&NodeId(*node)].store;
             let mut batch = store.batch();
             batch.push(&Row {
                 key: KeyRef::new(0, key),
                 cell: Cell::Register,
-                version: Version { hlc: clock(at_ms), node: 1 },
+                version: Version { hlc: clock(now_ms), node: 1 },
                 expiry: None,
                 body: value.map_or(Body::Tombstone, Body::Value),
             });
@@ -176,7 +183,7 @@ fn a_tombstone_is_purged_once_it_is_old_and_on_all_replicas() {
         );
     }
     let status = world.replicas[&NodeId(1)].core.status();
-    assert_eq!((status.keys, status.rows, status.slots_waiting), (1, 2, 0));
+    assert_eq!((status.keys_purged, status.rows_purged, status.slots_waiting), (1, 2, 0));
     assert!(
         status.unresponsive.is_empty()
             && status.holding_old_data.is_empty()
@@ -239,10 +246,10 @@ fn nothing_is_purged_before_a_further_anti_entropy_session() {
     let mut world = World::new(3, 3);
     world.put(&[1, 2, 3], b"k", 0, None);
     world.repair(&[]);
-    world.at_ms = 3 * GRACE_MS;
+    world.now_ms = 3 * GRACE_MS;
     // The tombstone is old enough, but the verified times are still from the start of the test.
     for node in 1..=3 {
-        world.retention_floors.insert(NodeId(node), clock(world.at_ms));
+        world.retention_floors.insert(NodeId(node), clock(world.now_ms));
     }
     world.run(60_000, &[]);
     assert!(world.watermark(1, b"k").hidden < clock(0));
@@ -267,9 +274,9 @@ fn a_restarted_node_resumes_purging() {
     let mut world = World::new(1, 3);
     world.put(&[1], b"k", 0, None);
     let slot = KeyRef::new(0, b"k").slot();
-    let reached = clock(1);
+    let timestamp = clock(1);
     let Replica { store, core, .. } = world.replicas.get_mut(&NodeId(1)).unwrap();
-    let watermark = GcWatermark { hidden: reached, counted: reached, purged: reached };
+    let watermark = GcWatermark { hidden: timestamp, counted: timestamp, purged: timestamp };
     store.raise_gc_watermarks(&[(slot, watermark)]).unwrap();
     let watermarks = |slot| store.gc_watermark(slot);
     *core = TombstoneGc::new(NodeId(1), GRACE, Arc::clone(&world.ring), watermarks, MonoMicros(0), clock(0));
@@ -278,7 +285,7 @@ fn a_restarted_node_resumes_purging() {
 }
 
 #[test]
-fn a_single_node_purges_by_itself() {
+fn a_single_node_purges_tombstones_without_peers() {
     let mut world = World::new(1, 3);
     world.put(&[1], b"k", 0, None);
     world.run(3 * GRACE_MS, &[]);
@@ -288,48 +295,45 @@ fn a_single_node_purges_by_itself() {
 #[test]
 fn failed_steps_are_retried_and_reports_from_non_peers_ignored() {
     let ring = ring(2, 2);
-    let none = |_| GcWatermark::default();
-    let mut core = TombstoneGc::new(NodeId(1), GRACE, ring, none, MonoMicros(0), clock(0));
+    let no_watermarks = |_| GcWatermark::default();
+    let mut core = TombstoneGc::new(NodeId(1), GRACE, ring, no_watermarks, MonoMicros(0), clock(0));
     assert!(core.receive(MonoMicros(0), NodeId(2), b"x").is_err());
-    let reached = SlotReport { verified: clock(9), hidden: clock(8), settled: clock(7) };
-    let reports = [
-        RangeReport { first: 0, last: 5, progress: reached },
-        RangeReport { first: 9, last: 9, progress: reached },
-    ];
-    let message = GcMessage { number: 1, part: 0, is_last: true, reports: reports.to_vec() };
+    let progress = SlotReport { verified: clock(9), hidden: clock(8), settled: clock(7) };
+    let reports = [RangeReport { first: 0, last: 5, progress }, RangeReport { first: 9, last: 9, progress }];
+    let message = GcMessage { report_number: 1, part: 0, is_last: true, reports: reports.to_vec() };
     core.receive(MonoMicros(0), NodeId(3), &message.encode()).unwrap();
     core.receive(MonoMicros(0), NodeId(1), &message.encode()).unwrap();
-    assert_eq!(core.peers.get(MonoMicros(0), NodeId(2), 4), None);
+    assert_eq!(core.peer_reports.get(MonoMicros(0), NodeId(2), 4), None);
     core.receive(MonoMicros(0), NodeId(2), &message.encode()).unwrap();
-    assert_eq!(core.peers.get(MonoMicros(0), NodeId(2), 4), Some(reached));
-    assert_eq!(core.peers.get(MonoMicros(0), NodeId(2), 6), None);
-    assert_eq!(core.peers.get(MonoMicros(0) + reports::TTL * 2, NodeId(2), 4), None);
+    assert_eq!(core.peer_reports.get(MonoMicros(0), NodeId(2), 4), Some(progress));
+    assert_eq!(core.peer_reports.get(MonoMicros(0), NodeId(2), 6), None);
+    assert_eq!(core.peer_reports.get(MonoMicros(0) + reports::REPORT_TTL * 2, NodeId(2), 4), None);
     core.peer_down(NodeId(2));
-    assert_eq!(core.peers.get(MonoMicros(0), NodeId(2), 4), None);
-    core.raising = Some(vec![(0, GcWatermark { hidden: clock(1), ..GcWatermark::default() })]);
-    core.raised(MonoMicros(0), clock(0), false);
+    assert_eq!(core.peer_reports.get(MonoMicros(0), NodeId(2), 4), None);
+    core.raising_watermarks = Some(vec![(0, GcWatermark { hidden: clock(1), ..GcWatermark::default() })]);
+    core.on_watermarks_raised(MonoMicros(0), clock(0), false);
     assert_eq!(core.slot_states[0].watermark, GcWatermark::default());
-    core.waiting.insert(3, Pass::new(clock(1)));
+    core.pending_passes.insert(3, Pass::new(clock(1)));
     core.removal = Removal::Running { slots: vec![(3, Pass::new(clock(1)))] };
-    core.purged(MonoMicros(0), Duration::ZERO, None);
-    assert!(core.waiting.contains_key(&3));
+    core.on_purged(MonoMicros(0), Duration::ZERO, None);
+    assert!(core.pending_passes.contains_key(&3));
 }
 
 #[test]
 fn a_pass_is_repeated_until_it_skips_no_busy_key() {
-    let none = |_| GcWatermark::default();
-    let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), none, MonoMicros(0), clock(0));
-    let reached = |at| GcWatermark { hidden: clock(at), counted: clock(at), purged: clock(at) };
+    let no_watermarks = |_| GcWatermark::default();
+    let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), no_watermarks, MonoMicros(0), clock(0));
+    let watermark_at = |at| GcWatermark { hidden: clock(at), counted: clock(at), purged: clock(at) };
     let raise = |core: &mut TombstoneGc, at| {
-        core.raising = Some(vec![(3, reached(at))]);
-        core.raised(MonoMicros(0), clock(0), true);
+        core.raising_watermarks = Some(vec![(3, watermark_at(at))]);
+        core.on_watermarks_raised(MonoMicros(0), clock(0), true);
     };
     let at = MonoMicros(10_000_000);
     let step = |core: &mut TombstoneGc, busy, next| {
         let mut effects = Vec::new();
         core.removal = Removal::Idle { until: at };
-        core.remove(at, &mut effects);
-        core.purged(at, Duration::ZERO, Some(vec![PurgeStep { busy, next, ..PurgeStep::default() }]));
+        core.start_removal_step(at, &mut effects);
+        core.on_purged(at, Duration::ZERO, Some(vec![PurgeStep { busy, next, ..PurgeStep::default() }]));
         effects
     };
     let from = |from| [GcEffect::Purge { slots: vec![(3, from)], keys: 256 }];
@@ -342,45 +346,48 @@ fn a_pass_is_repeated_until_it_skips_no_busy_key() {
     assert_eq!(step(&mut core, 0, Some(7)), from(None), "a new watermark restarts the pass");
     // The watermark advances while a step is running.
     core.removal = Removal::Idle { until: at };
-    core.remove(at, &mut Vec::new());
+    core.start_removal_step(at, &mut Vec::new());
     raise(&mut core, 3);
-    core.purged(at, Duration::ZERO, Some(vec![PurgeStep::default()]));
-    assert_eq!((core.slot_states[3].removed, core.waiting.len()), (Hlc::ZERO, 1));
+    core.on_purged(at, Duration::ZERO, Some(vec![PurgeStep::default()]));
+    assert_eq!((core.slot_states[3].removed, core.pending_passes.len()), (Hlc::ZERO, 1));
     assert_eq!(step(&mut core, 0, None), from(None));
-    assert_eq!((core.slot_states[3].removed, core.waiting.len()), (clock(3), 0));
+    assert_eq!((core.slot_states[3].removed, core.pending_passes.len()), (clock(3), 0));
 }
 
 #[test]
 fn a_step_covers_many_slots_and_the_next_resumes_where_it_stopped() {
-    let none = |_| GcWatermark::default();
-    let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), none, MonoMicros(0), clock(0));
-    let reached = GcWatermark { hidden: clock(1), counted: clock(1), purged: clock(1) };
-    core.raising = Some((0..300).map(|slot| (slot, reached)).collect());
-    core.raised(MonoMicros(0), clock(0), true);
+    let no_watermarks = |_| GcWatermark::default();
+    let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), no_watermarks, MonoMicros(0), clock(0));
+    let watermark = GcWatermark { hidden: clock(1), counted: clock(1), purged: clock(1) };
+    core.raising_watermarks = Some((0..300).map(|slot| (slot, watermark)).collect());
+    core.on_watermarks_raised(MonoMicros(0), clock(0), true);
     let at = MonoMicros(10_000_000);
     let start = |core: &mut TombstoneGc| {
         let mut effects = Vec::new();
         core.removal = Removal::Idle { until: at };
-        core.remove(at, &mut effects);
+        core.start_removal_step(at, &mut effects);
         let Some(GcEffect::Purge { slots, .. }) = effects.pop() else { panic!("no purge step was started") };
         slots
     };
     let slots = start(&mut core);
     assert_eq!((slots.len(), slots[0], slots[255]), (256, (0, None), (255, None)));
     // The step reaches three slots and finishes two.
-    let half = PurgeStep { next: Some(7), scanned: 256, ..PurgeStep::default() };
-    core.purged(at, Duration::ZERO, Some(vec![PurgeStep::default(), PurgeStep::default(), half]));
+    let unfinished = PurgeStep { next: Some(7), scanned: 256, ..PurgeStep::default() };
+    core.on_purged(at, Duration::ZERO, Some(vec![PurgeStep::default(), PurgeStep::default(), unfinished]));
     assert_eq!(
-        (core.waiting.len(), core.slot_states[1].removed, core.slot_states[2].removed),
+        (core.pending_passes.len(), core.slot_states[1].removed, core.slot_states[2].removed),
         (298, clock(1), Hlc::ZERO)
     );
     let slots = start(&mut core);
     assert_eq!((slots[0], slots[1]), ((2, Some(7)), (3, None)));
-    core.purged(at, Duration::ZERO, Some(vec![PurgeStep::default(); slots.len()]));
+    core.on_purged(at, Duration::ZERO, Some(vec![PurgeStep::default(); slots.len()]));
     // Only the remaining slots are in this step.
     assert_eq!(start(&mut core).len(), 300 - 258);
-    core.purged(at, Duration::ZERO, Some(vec![PurgeStep::default(); 42]));
-    assert!(core.waiting.is_empty() && core.slot_states[..300].iter().all(|own| own.removed == clock(1)));
+    core.on_purged(at, Duration::ZERO, Some(vec![PurgeStep::default(); 42]));
+    assert!(
+        core.pending_passes.is_empty()
+            && core.slot_states[..300].iter().all(|state| state.removed == clock(1))
+    );
 }
 
 /// A counter that restarted from zero next to an unremoved tombstone must not be mistaken for part of the
@@ -391,8 +398,10 @@ fn the_hidden_watermark_waits_until_earlier_dead_rows_are_removed() {
     world.put(&[1, 2, 3], b"k", 0, None);
     world.run(2 * GRACE_MS, &[]);
     let slot = KeyRef::new(0, b"k").slot();
-    let own = |world: &World| world.replicas[&NodeId(2)].core.slot_states[usize::from(slot)];
-    while own(&world).removed < own(&world).watermark.counted || own(&world).removed == Hlc::ZERO {
+    let slot_state = |world: &World| world.replicas[&NodeId(2)].core.slot_states[usize::from(slot)];
+    while slot_state(&world).removed < slot_state(&world).watermark.counted
+        || slot_state(&world).removed == Hlc::ZERO
+    {
         world.run(1_000, &[]);
     }
     // Simulate a busy key that every pass has skipped.
@@ -419,7 +428,7 @@ fn multipart_reports_round_trip_and_need_all_parts() {
     for message in [&messages[0], &messages[2]] {
         core.receive(MonoMicros(1), NodeId(2), &message.encode()).unwrap();
     }
-    assert_eq!(core.peers.get(MonoMicros(1), NodeId(2), 0), None);
+    assert_eq!(core.peer_reports.get(MonoMicros(1), NodeId(2), 0), None);
     for message in &messages {
         let bytes = message.encode();
         assert_eq!(GcMessage::decode(&bytes), Ok(message.clone()));
@@ -430,7 +439,7 @@ fn multipart_reports_round_trip_and_need_all_parts() {
         }
     }
     assert_eq!(
-        core.peers.get(MonoMicros(1), NodeId(2), 4_999).map(|reported| reported.verified),
+        core.peer_reports.get(MonoMicros(1), NodeId(2), 4_999).map(|reported| reported.verified),
         Some(Hlc(2_499))
     );
     let overlapping = GcMessage { reports: vec![report(1), report(1)], ..messages[0].clone() };
@@ -443,7 +452,7 @@ fn orphaned_rows_are_deleted_unless_recent_hinted_or_needed_by_the_actor() {
     let name = |number: usize| format!("k{number}").into_bytes();
     let is_foreign = |key: &[u8]| !ring.is_replica(NodeId(1), KeyRef::new(0, key).slot());
     let foreign: Vec<Vec<u8>> = (0..).map(name).filter(|key| is_foreign(key)).take(4).collect();
-    let own = (0..).map(name).find(|key| !is_foreign(key)).unwrap();
+    let own_key = (0..).map(name).find(|key| !is_foreign(key)).unwrap();
     let store = Store::in_memory();
     let put = |key: &[u8], at_ms: u64, actor: Option<u64>, target: Option<u64>| {
         let mut batch = store.batch();
@@ -457,7 +466,7 @@ fn orphaned_rows_are_deleted_unless_recent_hinted_or_needed_by_the_actor() {
         }
         store.commit(&mut batch).unwrap();
     };
-    put(&own, 1, None, None);
+    put(&own_key, 1, None, None);
     put(&foreign[0], 2, None, None);
     let holder = &RowHolder { node: NodeId(1), actor: Actor::new(9) };
     let floor_at = |at_ms: u64, before_ms: u64| {
@@ -466,7 +475,7 @@ fn orphaned_rows_are_deleted_unless_recent_hinted_or_needed_by_the_actor() {
     assert_eq!(floor_at(10, 2), clock(2), "the row is too recent to delete");
     assert_eq!(floor_at(10, 3), clock(10));
     let read = |key: &[u8]| store.read(KeyRef::new(0, key)).unwrap();
-    assert!(read(&foreign[0]).is_absent() && read(&own) != Record::ABSENT);
+    assert!(read(&foreign[0]).is_absent() && read(&own_key) != Record::ABSENT);
     put(&foreign[1], 4, Some(9), None);
     put(&foreign[2], 5, Some(8), None);
     assert_eq!(floor_at(10, 8), clock(4), "the current actor still needs its cell");

@@ -7,7 +7,7 @@ use gyre_storage::{GcWatermark, Hlc, SLOTS, Slot};
 
 use super::api::GcEffect;
 use super::message::SlotReport;
-use super::reports::TTL;
+use super::reports::REPORT_TTL;
 use super::{Round, SlotState, TombstoneGc, millis};
 use crate::node::NodeId;
 use crate::repair::VerifiedTimes;
@@ -17,14 +17,14 @@ use crate::time::{MonoMicros, Now};
 /// Number of increments in which a watermark advances per grace period.
 const INCREMENTS_PER_GRACE: u64 = 3;
 /// Number of groups of adjacent slots whose increments are staggered.
-const GROUPS: u64 = 64;
+const SLOT_GROUPS: u64 = 64;
 /// Watermarks are checked this many times per grace period, within the bounds below.
 const CHECKS_PER_GRACE: u32 = 100;
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// An anti-entropy session is assumed to cover the rows stored this long before it started. This exceeds the
 /// time from an increment's read to its commit.
-const SETTLE: Duration = Duration::from_secs(20);
+const SETTLE_MARGIN: Duration = Duration::from_secs(20);
 /// Watermarks trail the verified times and the retention floors by the grace period divided by this. A row
 /// can be in flight that long, because its coordinator or a replica was frozen, and still arrive in time for
 /// anti-entropy.
@@ -61,35 +61,35 @@ impl TombstoneGc {
             if !self.ring.is_replica(self.node, slot) {
                 continue;
             }
-            self.settle(now.mono, slot, self.verified_time(verified, slot));
-            let Some(own) = self.slot_states.get(usize::from(slot)).copied() else { continue };
+            self.update_settled(now.mono, slot, self.verified_time(verified, slot));
+            let Some(state) = self.slot_states.get(usize::from(slot)).copied() else { continue };
             self.round.oldest =
-                Some(self.round.oldest.unwrap_or(own.watermark.hidden).min(own.watermark.hidden));
-            let (minimum, peer_hidden_max) = self.aggregate_reports(now.mono, slot, own);
+                Some(self.round.oldest.unwrap_or(state.watermark.hidden).min(state.watermark.hidden));
+            let (minimum, peer_hidden_max) = self.aggregate_reports(now.mono, slot, state);
             let watermark = match minimum {
-                Some(minimum) => self.next_watermarks(now, slot, own.watermark, minimum, retention_floor),
-                None => own.watermark,
+                Some(minimum) => self.next_watermarks(now, slot, state.watermark, minimum, retention_floor),
+                None => state.watermark,
             };
             // A `hidden` watermark on another replica is already agreed. Adopting it early keeps the Merkle
             // trees from diverging.
-            let may_hide = own.removed >= own.watermark.counted;
+            let may_hide = state.removed >= state.watermark.counted;
             let hidden_watermark =
-                if may_hide { watermark.hidden.max(peer_hidden_max) } else { own.watermark.hidden };
+                if may_hide { watermark.hidden.max(peer_hidden_max) } else { state.watermark.hidden };
             let watermark = GcWatermark { hidden: hidden_watermark, ..watermark };
-            if watermark != own.watermark {
+            if watermark != state.watermark {
                 raised.push((slot, watermark));
             }
         }
         self.round.next = if end < SLOTS { end } else { 0 };
         self.check_at = now.mono + if end < SLOTS { STEP_DELAY } else { self.check_interval() };
         if end >= SLOTS {
-            let Round { unresponsive: silent, oldest, .. } = std::mem::take(&mut self.round);
+            let Round { unresponsive, oldest, .. } = std::mem::take(&mut self.round);
             self.status.unresponsive =
-                silent.into_iter().filter(|_| self.are_reports_due(now.mono)).collect();
+                unresponsive.into_iter().filter(|_| self.are_reports_due(now.mono)).collect();
             self.status.oldest_watermark = oldest.unwrap_or_default();
         }
         if !raised.is_empty() {
-            self.raising = Some(raised.clone());
+            self.raising_watermarks = Some(raised.clone());
             effects.push(GcEffect::RaiseWatermarks(raised));
         }
     }
@@ -97,8 +97,8 @@ impl TombstoneGc {
     /// Whether a node that has not reported counts as blocking GC: all nodes have had time to report and, if
     /// no watermark has advanced yet, tombstones older than the grace period can exist.
     fn are_reports_due(&self, now: MonoMicros) -> bool {
-        let has_watermark = self.slot_states.iter().any(|own| own.watermark.hidden > Hlc::ZERO);
-        now.since(self.started_at) >= if has_watermark { TTL.min(self.grace) } else { self.grace }
+        let has_watermark = self.slot_states.iter().any(|state| state.watermark.hidden > Hlc::ZERO);
+        now.since(self.started_at) >= if has_watermark { REPORT_TTL.min(self.grace) } else { self.grace }
     }
 
     /// Interval between rounds of watermark checks.
@@ -114,13 +114,13 @@ impl TombstoneGc {
 
     /// Records the slot's verified time. The slot is *settled* if that anti-entropy session started long
     /// enough after all replicas hid the keys that are dead at the watermark.
-    fn settle(&mut self, now: MonoMicros, slot: Slot, verified: Hlc) {
-        let Some(own) = self.slot_states.get_mut(usize::from(slot)) else { return };
-        own.verified = verified;
-        if own.settled < own.watermark.counted
-            && verified.millis() >= own.counted_at.millis() + millis(SETTLE)
+    fn update_settled(&mut self, now: MonoMicros, slot: Slot, verified: Hlc) {
+        let Some(state) = self.slot_states.get_mut(usize::from(slot)) else { return };
+        state.verified = verified;
+        if state.settled < state.watermark.counted
+            && verified.millis() >= state.counted_at.millis() + millis(SETTLE_MARGIN)
         {
-            own.settled = own.watermark.counted;
+            state.settled = state.watermark.counted;
             self.report_at = self.report_at.min(now);
         }
     }
@@ -132,11 +132,11 @@ impl TombstoneGc {
         &mut self,
         now: MonoMicros,
         slot: Slot,
-        own: SlotState,
+        state: SlotState,
     ) -> (Option<SlotReport>, Hlc) {
-        let (mut minimum, mut peer_hidden_max) = (Some(own.report()), Hlc::ZERO);
+        let (mut minimum, mut peer_hidden_max) = (Some(state.report()), Hlc::ZERO);
         for &replica in other_replicas(&self.ring, &self.expired_members, self.node, slot) {
-            let reported = self.peers.get(now, replica, slot);
+            let reported = self.peer_reports.get(now, replica, slot);
             match reported {
                 Some(reported) => peer_hidden_max = peer_hidden_max.max(reported.hidden),
                 None => drop(self.round.unresponsive.insert(replica)),
@@ -151,7 +151,7 @@ impl TombstoneGc {
         &self,
         now: Now,
         slot: Slot,
-        own: GcWatermark,
+        current: GcWatermark,
         minimum: SlotReport,
         retention_floor: Hlc,
     ) -> GcWatermark {
@@ -160,21 +160,21 @@ impl TombstoneGc {
         let verified_limit =
             minimum.verified.min(retention_floor).millis().saturating_sub(grace_ms / MARGIN_DIVISOR);
         GcWatermark {
-            hidden: self.round_to_grid(slot, age_limit.min(verified_limit)).max(own.hidden),
-            counted: minimum.hidden.max(own.counted),
-            purged: minimum.settled.max(own.purged),
+            hidden: self.round_to_grid(slot, age_limit.min(verified_limit)).max(current.hidden),
+            counted: minimum.hidden.max(current.counted),
+            purged: minimum.settled.max(current.purged),
         }
     }
 
     /// Rounds `limit_ms` down to the watermark grid of `slot`, so that all replicas choose the same values.
     fn round_to_grid(&self, slot: Slot, limit_ms: u64) -> Hlc {
-        let width = (millis(self.grace) / INCREMENTS_PER_GRACE).max(1);
-        let group = u64::from(slot) * GROUPS / u64::from(SLOTS);
-        let offset = width * group / GROUPS;
+        let increment_ms = (millis(self.grace) / INCREMENTS_PER_GRACE).max(1);
+        let group = u64::from(slot) * SLOT_GROUPS / u64::from(SLOTS);
+        let offset = increment_ms * group / SLOT_GROUPS;
         if limit_ms < offset {
             return Hlc::ZERO;
         }
-        Hlc::from_millis((limit_ms - offset) / width * width + offset)
+        Hlc::from_millis((limit_ms - offset) / increment_ms * increment_ms + offset)
     }
 }
 

@@ -2,24 +2,24 @@
 
 /// The databases `first..=last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Databases {
+pub struct DatabaseRange {
     /// The lowest database number.
     pub first: u8,
     /// The highest database number, at least `first`.
     pub last: u8,
 }
 
-impl Databases {
+impl DatabaseRange {
     /// Database `db` alone.
     #[must_use]
-    pub fn one(db: u8) -> Databases {
-        Databases { first: db, last: db }
+    pub fn single(db: u8) -> DatabaseRange {
+        DatabaseRange { first: db, last: db }
     }
 
     /// All databases of a server that has `count` of them, from 1 to 256.
     #[must_use]
-    pub fn all(count: usize) -> Databases {
-        Databases { first: 0, last: u8::try_from(count.saturating_sub(1)).unwrap_or(u8::MAX) }
+    pub fn all(count: usize) -> DatabaseRange {
+        DatabaseRange { first: 0, last: u8::try_from(count.saturating_sub(1)).unwrap_or(u8::MAX) }
     }
 
     /// The database numbers, in ascending order.
@@ -34,9 +34,9 @@ mod tests {
 
     #[test]
     fn a_range_includes_both_ends() {
-        assert_eq!(Databases::one(3).iter().collect::<Vec<_>>(), [3]);
-        assert_eq!(Databases::all(3).iter().collect::<Vec<_>>(), [0, 1, 2]);
-        assert_eq!(Databases::all(256).iter().count(), 256);
-        assert_eq!(Databases::all(1), Databases::one(0));
+        assert_eq!(DatabaseRange::single(3).iter().collect::<Vec<_>>(), [3]);
+        assert_eq!(DatabaseRange::all(3).iter().collect::<Vec<_>>(), [0, 1, 2]);
+        assert_eq!(DatabaseRange::all(256).iter().count(), 256);
+        assert_eq!(DatabaseRange::all(1), DatabaseRange::single(0));
     }
 }

@@ -60,18 +60,18 @@ impl Directives {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let put_version = |out: &mut Vec<u8>, at: Version| {
-            out.extend_from_slice(&at.hlc.0.to_le_bytes());
-            out.extend_from_slice(&at.node.to_le_bytes());
+        let put_version = |out: &mut Vec<u8>, version: Version| {
+            out.extend_from_slice(&version.hlc.0.to_le_bytes());
+            out.extend_from_slice(&version.node.to_le_bytes());
         };
-        put_option(out, self.replication_factor, |out, (at, factor)| {
-            put_version(out, at);
+        put_option(out, self.replication_factor, |out, (version, factor)| {
+            put_version(out, version);
             out.push(factor);
         });
         put_count(out, self.members.len());
-        for (id, (at, directive)) in &self.members {
+        for (id, (version, directive)) in &self.members {
             out.extend_from_slice(&id.0.to_le_bytes());
-            put_version(out, *at);
+            put_version(out, *version);
             match directive {
                 Directive::Own { rack, vnodes } => {
                     out.push(0);
@@ -84,12 +84,12 @@ impl Directives {
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Directives, Malformed> {
-        let at = |reader: &mut Reader<'_>| -> Result<Version, Malformed> {
+        let read_version = |reader: &mut Reader<'_>| -> Result<Version, Malformed> {
             Ok(Version { hlc: Hlc(reader.u64()?), node: reader.u64()? })
         };
-        let replication_factor = reader.option(|reader| Ok((at(reader)?, reader.u8()?)))?;
+        let replication_factor = reader.option(|reader| Ok((read_version(reader)?, reader.u8()?)))?;
         let members = reader.list(MEMBERS_MAX, |reader| {
-            let (id, at) = (NodeId(reader.u64()?), at(reader)?);
+            let (id, read_version) = (NodeId(reader.u64()?), read_version(reader)?);
             let directive = match reader.u8()? {
                 0 => {
                     let rack = reader.option(|reader| reader.text(LABEL_BYTES_MAX))?;
@@ -99,7 +99,7 @@ impl Directives {
                 2 => Directive::Leave { is_dead: true },
                 _ => return Err(Malformed),
             };
-            Ok((id, (at, directive)))
+            Ok((id, (read_version, directive)))
         })?;
         let is_valid = members.is_sorted_by(|a, b| a.0 < b.0)
             && replication_factor.is_none_or(|(_, factor)| (1..=REPLICATION_FACTOR_MAX).contains(&factor))
@@ -120,36 +120,37 @@ impl Directive {
 impl Topology {
     /// Issues a directive at `version`, which must be newer than every version that this node knows.
     /// Returns `false` if there is no such member or the directive is out of bounds.
-    pub fn set_directive(&mut self, member: NodeId, at: Version, directive: Directive) -> bool {
+    pub fn set_directive(&mut self, member: NodeId, version: Version, directive: Directive) -> bool {
         let is_valid = self.members.contains_key(&member) && directive.is_valid();
         if is_valid {
-            self.directives.members.insert(member, (at, directive));
+            self.directives.members.insert(member, (version, directive));
         }
         is_valid
     }
 
     /// Sets the desired replication factor at `version`. Returns `false` if it is out of bounds.
-    pub fn set_replication_factor(&mut self, at: Version, factor: u8) -> bool {
+    pub fn set_replication_factor(&mut self, version: Version, factor: u8) -> bool {
         let is_valid = (1..=REPLICATION_FACTOR_MAX).contains(&factor);
         if is_valid {
-            self.directives.replication_factor = Some((at, factor));
+            self.directives.replication_factor = Some((version, factor));
         }
         is_valid
     }
 
     /// Issues directives at `version` that keep the ring as it is, canceling all pending joins and
     /// departures.
-    pub fn cancel_pending_changes(&mut self, at: Version) {
+    pub fn cancel_pending_changes(&mut self, version: Version) {
         let desired = self.desired_layout();
         let layout = self.plan.layout.clone();
         let ids: BTreeSet<NodeId> = desired.owners.keys().chain(layout.owners.keys()).copied().collect();
         for id in ids.into_iter().filter(|id| desired.owners.get(id) != layout.owners.get(id)) {
-            let own = |share: &OwnerShare| Directive::Own { rack: share.rack.clone(), vnodes: share.vnodes };
-            let directive = layout.owners.get(&id).map_or(Directive::Leave { is_dead: false }, own);
-            self.set_directive(id, at, directive);
+            let keep_share =
+                |share: &OwnerShare| Directive::Own { rack: share.rack.clone(), vnodes: share.vnodes };
+            let directive = layout.owners.get(&id).map_or(Directive::Leave { is_dead: false }, keep_share);
+            self.set_directive(id, version, directive);
         }
         if desired.replication_factor != layout.replication_factor {
-            self.set_replication_factor(at, layout.replication_factor);
+            self.set_replication_factor(version, layout.replication_factor);
         }
     }
 
@@ -161,7 +162,7 @@ impl Topology {
     ///
     /// Recovery starts a new *era*, whose epochs exceed all earlier ones. If it runs on two nodes
     /// concurrently, the later one wins everywhere.
-    pub fn force_recovery(&mut self, lost: &BTreeSet<NodeId>, at: Version) -> bool {
+    pub fn force_recovery(&mut self, lost: &BTreeSet<NodeId>, version: Version) -> bool {
         let mut owners = self.plan.layout.owners.clone();
         owners.retain(|id, _| !lost.contains(id));
         if owners.is_empty() {
@@ -169,12 +170,12 @@ impl Topology {
         }
         for &id in lost {
             if !self.has_lost_disk(id) {
-                self.set_directive(id, at, Directive::Leave { is_dead: true });
+                self.set_directive(id, version, Directive::Leave { is_dead: true });
             }
         }
-        let epoch = (self.plan.era() + 1) << ERA_SHIFT | (at.hlc.millis() & ((1 << ERA_SHIFT) - 1));
+        let epoch = (self.plan.era() + 1) << ERA_SHIFT | (version.hlc.millis() & ((1 << ERA_SHIFT) - 1));
         let layout = Layout { owners, ..self.plan.layout.clone() };
-        self.plan = Plan { epoch, routed_since: epoch, layout, change: None };
+        self.plan = Plan { epoch, routed_since: epoch, layout, transition: None };
         true
     }
 
@@ -213,7 +214,7 @@ impl Topology {
         let is_owner = self.plan.layout.owners.contains_key(&member);
         // A future owner may already be an owner, through a decision that this node has not received yet.
         let is_future_owner =
-            self.plan.change.as_ref().is_some_and(|change| change.layout.owners.contains_key(&member));
+            self.plan.transition.as_ref().is_some_and(|change| change.layout.owners.contains_key(&member));
         Some(match self.directives.get(member) {
             Some(Directive::Leave { .. }) if is_owner || is_future_owner => MemberState::Leaving,
             Some(Directive::Leave { .. }) => MemberState::Left,

@@ -18,7 +18,7 @@ pub struct MemberExpiry {
     /// The member's incarnation when it expired. Never zero.
     pub incarnation: u64,
     /// The incarnation with which it returned empty, greater than `incarnation`. Zero until it returns.
-    pub returned: u64,
+    pub rejoin_incarnation: u64,
 }
 
 impl MemberExpiry {
@@ -28,22 +28,22 @@ impl MemberExpiry {
     /// incarnation without wiping the disk.
     #[must_use]
     pub const fn covers(self, incarnation: u64) -> bool {
-        self.returned == 0 || incarnation < self.returned
+        self.rejoin_incarnation == 0 || incarnation < self.rejoin_incarnation
     }
 
     pub(super) fn is_valid(self) -> bool {
-        self.incarnation > 0 && (self.returned == 0 || self.returned > self.incarnation)
+        self.incarnation > 0 && (self.rejoin_incarnation == 0 || self.rejoin_incarnation > self.incarnation)
     }
 
     pub(super) fn encode(self, id: NodeId, out: &mut Vec<u8>) {
-        for number in [id.0, self.incarnation, self.returned] {
+        for number in [id.0, self.incarnation, self.rejoin_incarnation] {
             out.extend_from_slice(&number.to_le_bytes());
         }
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<(NodeId, MemberExpiry), Malformed> {
         let id = NodeId(reader.u64()?);
-        Ok((id, MemberExpiry { incarnation: reader.u64()?, returned: reader.u64()? }))
+        Ok((id, MemberExpiry { incarnation: reader.u64()?, rejoin_incarnation: reader.u64()? }))
     }
 }
 
@@ -56,7 +56,7 @@ impl Topology {
         let is_owner = is_known && incarnation > 0 && self.plan.layout.owners.contains_key(&member);
         is_owner
             && !self.is_expired(member, incarnation)
-            && self.merge_expiry(member, MemberExpiry { incarnation, returned: 0 })
+            && self.merge_expiry(member, MemberExpiry { incarnation, rejoin_incarnation: 0 })
     }
 
     /// Records that the expired `member` has returned with an empty store as `incarnation`. Returns whether
@@ -65,11 +65,11 @@ impl Topology {
         let Some(expiry) = self.expiries.get(&member).filter(|expiry| expiry.covers(incarnation)) else {
             return false;
         };
-        let returned = MemberExpiry { returned: incarnation, ..*expiry };
-        if let Some(existing) = self.members.get_mut(&member).filter(|_| returned.is_valid()) {
+        let rejoined = MemberExpiry { rejoin_incarnation: incarnation, ..*expiry };
+        if let Some(existing) = self.members.get_mut(&member).filter(|_| rejoined.is_valid()) {
             existing.disk_id = existing.disk_id.max(incarnation);
         }
-        returned.is_valid() && self.merge_expiry(member, returned)
+        rejoined.is_valid() && self.merge_expiry(member, rejoined)
     }
 
     /// Whether the data that `member` holds under `incarnation` is expired, so that all nodes must reject it.
@@ -81,7 +81,7 @@ impl Topology {
     /// The expired members that have not returned.
     #[must_use]
     pub fn expired_members(&self) -> BTreeSet<NodeId> {
-        self.expiries.iter().filter(|(_, expiry)| expiry.returned == 0).map(|(&id, _)| id).collect()
+        self.expiries.iter().filter(|(_, expiry)| expiry.rejoin_incarnation == 0).map(|(&id, _)| id).collect()
     }
 
     /// Keeps the greater of `expiry` and the member's recorded expiry. Returns whether the record changed.

@@ -51,7 +51,7 @@ pub enum TransitionPhase {
 
 /// A ring transition in progress.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RingChange {
+pub struct RingTransition {
     /// The current phase.
     pub phase: TransitionPhase,
     /// The target layout.
@@ -92,7 +92,7 @@ pub struct Plan {
     /// The current layout.
     pub layout: Layout,
     /// The ring transition in progress, if any.
-    pub change: Option<RingChange>,
+    pub transition: Option<RingTransition>,
 }
 
 impl Layout {
@@ -112,13 +112,13 @@ impl Layout {
     /// Whether both layouts produce the same ring. Disk IDs are ignored.
     #[must_use]
     pub fn is_same_ring(&self, other: &Layout) -> bool {
-        let parts = |layout: &Layout| -> Vec<(NodeId, Option<String>, u32, NodeId)> {
-            let part = |(&id, share): (&NodeId, &OwnerShare)| {
+        let placements = |layout: &Layout| -> Vec<(NodeId, Option<String>, u32, NodeId)> {
+            let placement = |(&id, share): (&NodeId, &OwnerShare)| {
                 (id, share.rack.clone(), share.vnodes, share.token_source)
             };
-            layout.owners.iter().map(part).collect()
+            layout.owners.iter().map(placement).collect()
         };
-        self.replication_factor == other.replication_factor && parts(self) == parts(other)
+        self.replication_factor == other.replication_factor && placements(self) == placements(other)
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -155,7 +155,7 @@ impl TransitionPhase {
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            TransitionPhase::Streaming => "fill",
+            TransitionPhase::Streaming => "streaming",
             TransitionPhase::Bridge => "bridge",
         }
     }
@@ -165,13 +165,13 @@ impl Plan {
     /// The phase of the ring transition, if one is in progress.
     #[must_use]
     pub fn phase(&self) -> Option<TransitionPhase> {
-        self.change.as_ref().map(|change| change.phase)
+        self.transition.as_ref().map(|transition| transition.phase)
     }
 
     /// The initial plan of a new cluster.
     #[must_use]
     pub fn initial(layout: Layout) -> Plan {
-        Plan { epoch: 1, routed_since: 1, layout, change: None }
+        Plan { epoch: 1, routed_since: 1, layout, transition: None }
     }
 
     /// The plan's *era*: the number of forced recoveries without a majority of owners
@@ -190,12 +190,12 @@ impl Plan {
     #[must_use]
     pub fn rings(&self) -> Rings {
         let current = Arc::new(self.layout.ring());
-        let Some(change) = &self.change else {
+        let Some(transition) = &self.transition else {
             let [routing, joint] = [&current, &current].map(Arc::clone);
             return Rings { current, routing, joint };
         };
-        let joint = Arc::new(current.joined_with(&change.layout.ring()));
-        let routing = Arc::clone(if change.phase == TransitionPhase::Bridge { &joint } else { &current });
+        let joint = Arc::new(current.joined_with(&transition.layout.ring()));
+        let routing = Arc::clone(if transition.phase == TransitionPhase::Bridge { &joint } else { &current });
         Rings { current, routing, joint }
     }
 
@@ -206,14 +206,14 @@ impl Plan {
         out.extend_from_slice(&self.epoch.to_le_bytes());
         out.extend_from_slice(&self.routed_since.to_le_bytes());
         self.layout.encode(&mut out);
-        put_option(&mut out, self.change.as_ref(), |out, change| {
-            out.push(match change.phase {
+        put_option(&mut out, self.transition.as_ref(), |out, transition| {
+            out.push(match transition.phase {
                 TransitionPhase::Streaming => 0,
                 TransitionPhase::Bridge => 1,
             });
-            change.layout.encode(out);
-            put_count(out, change.dead_owners.len());
-            change.dead_owners.iter().for_each(|id| out.extend_from_slice(&id.0.to_le_bytes()));
+            transition.layout.encode(out);
+            put_count(out, transition.dead_owners.len());
+            transition.dead_owners.iter().for_each(|id| out.extend_from_slice(&id.0.to_le_bytes()));
         });
         out
     }
@@ -221,7 +221,7 @@ impl Plan {
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Plan, Malformed> {
         let (epoch, routed_since) = (reader.u64()?, reader.u64()?);
         let layout = Layout::decode(reader)?;
-        let change = reader.option(|reader| {
+        let transition = reader.option(|reader| {
             let phase = match reader.u8()? {
                 0 => TransitionPhase::Streaming,
                 1 => TransitionPhase::Bridge,
@@ -232,12 +232,12 @@ impl Plan {
             if !dead_owners.is_sorted_by(|a, b| a < b) {
                 return Err(Malformed);
             }
-            Ok(RingChange { phase, layout, dead_owners: dead_owners.into_iter().collect() })
+            Ok(RingTransition { phase, layout, dead_owners: dead_owners.into_iter().collect() })
         })?;
         if routed_since > epoch {
             return Err(Malformed);
         }
-        Ok(Plan { epoch, routed_since, layout, change })
+        Ok(Plan { epoch, routed_since, layout, transition })
     }
 
     /// Decodes a plan that occupies all of `bytes`.

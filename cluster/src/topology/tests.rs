@@ -49,7 +49,7 @@ fn any_topology() -> impl Strategy<Value = Topology> {
     let flush_version = (1u64..4, 0u64..4).prop_map(|(hlc, node)| Version { hlc: Hlc(hlc), node });
     let expiry = (1u64..4, 0u64..3).prop_map(|(incarnation, later)| MemberExpiry {
         incarnation,
-        returned: if later == 0 { 0 } else { incarnation + later },
+        rejoin_incarnation: if later == 0 { 0 } else { incarnation + later },
     });
     let expiries = btree_map((1u64..6).prop_map(NodeId), expiry, 0..3);
     let directive = prop_oneof![
@@ -85,18 +85,15 @@ fn any_plan() -> impl Strategy<Value = Plan> {
     );
     let layout = (1u8..4, btree_map((1u64..6).prop_map(NodeId), share, 0..4))
         .prop_map(|(replication_factor, owners)| Layout { replication_factor, owners });
-    let step = prop_oneof![Just(TransitionPhase::Streaming), Just(TransitionPhase::Bridge)];
+    let phase = prop_oneof![Just(TransitionPhase::Streaming), Just(TransitionPhase::Bridge)];
     let dead_owners = proptest::collection::btree_set((1u64..6).prop_map(NodeId), 0..2);
-    let change = (step, layout.clone(), dead_owners).prop_map(|(step, layout, dead_owners)| RingChange {
-        phase: step,
-        layout,
-        dead_owners,
-    });
-    (0u64..4, layout, proptest::option::of(change)).prop_map(|(epoch, layout, change)| Plan {
+    let transition = (phase, layout.clone(), dead_owners)
+        .prop_map(|(phase, layout, dead_owners)| RingTransition { phase, layout, dead_owners });
+    (0u64..4, layout, proptest::option::of(transition)).prop_map(|(epoch, layout, transition)| Plan {
         epoch,
         routed_since: epoch,
         layout,
-        change,
+        transition,
     })
 }
 
@@ -108,7 +105,7 @@ fn merged(left: &Topology, right: &Topology) -> Topology {
 
 proptest! {
     #[test]
-    fn merging_commutes_associates_and_is_idempotent(
+    fn merging_is_commutative_associative_and_idempotent(
         a in any_topology(), b in any_topology(), c in any_topology(),
     ) {
         prop_assert_eq!(merged(&a, &b), merged(&b, &a));
@@ -139,12 +136,12 @@ proptest! {
     }
 
     #[test]
-    fn corrupt_bytes_are_rejected_or_decode_canonically(topology in any_topology(), at: usize, byte: u8) {
+    fn corrupt_bytes_are_rejected_or_decode_canonically(topology in any_topology(), index: usize, byte: u8) {
         let mut bytes = topology.encode();
-        let at = at % bytes.len();
-        bytes[at] = byte;
-        if let Ok(read) = Topology::decode(&bytes) {
-            prop_assert_eq!(read.encode(), bytes, "a decoded topology has a canonical encoding");
+        let index = index % bytes.len();
+        bytes[index] = byte;
+        if let Ok(decoded) = Topology::decode(&bytes) {
+            prop_assert_eq!(decoded.encode(), bytes, "a decoded topology has a canonical encoding");
         }
     }
 
@@ -188,26 +185,37 @@ fn an_admitted_node_is_in_the_desired_layout_but_owns_nothing_yet() {
 
 #[test]
 fn directives_set_the_desired_layout_until_they_are_canceled() {
-    let at = |hlc| Version { hlc: Hlc(hlc), node: 1 };
+    let version_at = |hlc| Version { hlc: Hlc(hlc), node: 1 };
     let mut topology = cluster(&[1, 2, 3]);
     topology.admit(&member(4)).unwrap();
-    assert!(topology.set_directive(NodeId(1), at(1), Directive::Leave { is_dead: false }));
-    assert!(topology.set_directive(NodeId(2), at(1), Directive::Own { rack: Some("b".into()), vnodes: 7 }));
+    assert!(topology.set_directive(NodeId(1), version_at(1), Directive::Leave { is_dead: false }));
+    assert!(topology.set_directive(
+        NodeId(2),
+        version_at(1),
+        Directive::Own { rack: Some("b".into()), vnodes: 7 }
+    ));
     assert!(
-        !topology.set_directive(NodeId(2), at(1), Directive::Own { rack: None, vnodes: 0 }),
+        !topology.set_directive(NodeId(2), version_at(1), Directive::Own { rack: None, vnodes: 0 }),
         "zero vnodes are rejected"
     );
-    assert!(!topology.set_directive(NodeId(9), at(1), Directive::Leave { is_dead: true }), "not a member");
-    assert!(topology.set_replication_factor(at(1), 2) && !topology.set_replication_factor(at(2), 8));
+    assert!(
+        !topology.set_directive(NodeId(9), version_at(1), Directive::Leave { is_dead: true }),
+        "not a member"
+    );
+    assert!(
+        topology.set_replication_factor(version_at(1), 2)
+            && !topology.set_replication_factor(version_at(2), 8)
+    );
     let desired = topology.desired_layout();
     assert_eq!(desired.owners.keys().map(|id| id.0).collect::<Vec<_>>(), [2, 3, 4]);
     assert_eq!((desired.replication_factor, desired.owners[&NodeId(2)].vnodes), (2, 7));
     assert_eq!(topology.state(NodeId(1)), Some(MemberState::Leaving));
-    topology.cancel_pending_changes(at(3));
+    topology.cancel_pending_changes(version_at(3));
     assert_eq!(topology.desired_layout(), topology.plan.layout);
     assert_eq!(topology.state(NodeId(4)), Some(MemberState::Left), "the pending join is canceled");
-    let change = RingChange { phase: TransitionPhase::Bridge, layout: desired, dead_owners: BTreeSet::new() };
-    topology.plan.change = Some(change);
+    let transition =
+        RingTransition { phase: TransitionPhase::Bridge, layout: desired, dead_owners: BTreeSet::new() };
+    topology.plan.transition = Some(transition);
     assert_eq!(
         topology.state(NodeId(4)),
         Some(MemberState::Leaving),
@@ -274,10 +282,12 @@ fn member_count_and_vnodes_are_limited() {
 
 #[test]
 fn flush_versions_never_decrease() {
-    let at = |hlc| Version { hlc: Hlc(hlc), node: 1 };
+    let version_at = |hlc| Version { hlc: Hlc(hlc), node: 1 };
     let mut topology = cluster(&[1]);
-    assert!(topology.raise_flush_version(3, at(5)) && !topology.raise_flush_version(3, at(4)));
-    assert_eq!((topology.flush_version(3), topology.flush_version(0)), (at(5), Version::ZERO));
+    assert!(
+        topology.raise_flush_version(3, version_at(5)) && !topology.raise_flush_version(3, version_at(4))
+    );
+    assert_eq!((topology.flush_version(3), topology.flush_version(0)), (version_at(5), Version::ZERO));
 }
 
 #[test]
@@ -317,20 +327,20 @@ fn readmission_after_disk_loss_ends_a_members_expiry() {
 
 #[test]
 fn forced_recovery_starts_an_era_above_all_earlier_epochs() {
-    let at = |hlc| Version { hlc: Hlc::from_millis(hlc), node: 1 };
+    let version_at = |hlc| Version { hlc: Hlc::from_millis(hlc), node: 1 };
     let mut topology = cluster(&[1, 2, 3]);
     topology.plan.epoch = 900;
-    let (mut one, mut other) = (topology.clone(), topology.clone());
+    let (mut earlier, mut later) = (topology.clone(), topology.clone());
     assert!(
-        !one.clone().force_recovery(&BTreeSet::from([1, 2, 3].map(NodeId)), at(5)),
+        !earlier.clone().force_recovery(&BTreeSet::from([1, 2, 3].map(NodeId)), version_at(5)),
         "no owner would remain"
     );
-    assert!(one.force_recovery(&BTreeSet::from([2, 3].map(NodeId)), at(5)));
-    assert!(other.force_recovery(&BTreeSet::from([1, 2].map(NodeId)), at(6)));
-    assert!(one.plan > topology.plan && one.plan.era() == 1);
-    assert_eq!(one.state(NodeId(2)), Some(MemberState::Left));
-    assert_eq!(merged(&one, &other).plan, other.plan, "the later recovery wins");
+    assert!(earlier.force_recovery(&BTreeSet::from([2, 3].map(NodeId)), version_at(5)));
+    assert!(later.force_recovery(&BTreeSet::from([1, 2].map(NodeId)), version_at(6)));
+    assert!(earlier.plan > topology.plan && earlier.plan.era() == 1);
+    assert_eq!(earlier.state(NodeId(2)), Some(MemberState::Left));
+    assert_eq!(merged(&earlier, &later).plan, later.plan, "the later recovery wins");
     topology.admit(&Member { incarnation: 9, ..member(2) }).unwrap();
-    assert!(topology.force_recovery(&BTreeSet::from([2, 3].map(NodeId)), at(5)));
+    assert!(topology.force_recovery(&BTreeSet::from([2, 3].map(NodeId)), version_at(5)));
     assert_eq!(topology.state(NodeId(2)), Some(MemberState::Joining), "it has returned with an empty disk");
 }

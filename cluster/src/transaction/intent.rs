@@ -3,7 +3,7 @@
 use gyre_storage::{Hlc, KeyRef, Record, Slot, Version};
 
 use crate::key::KeyBuf;
-use crate::level::Quorums;
+use crate::level::QuorumMode;
 use crate::node::NodeId;
 
 /// Identifies one attempt to commit a transaction. It is a version assigned by the coordinator, and therefore
@@ -58,7 +58,7 @@ impl Part {
 
 /// The nodes of a transaction. They are fixed when it begins, regardless of later ring transitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Members {
+pub struct TransactionMembers {
     /// The Paxos acceptors of its outcome: 1 to 8 replicas of `slot`.
     pub(crate) acceptors: Vec<NodeId>,
     /// The coordinator, the acceptors and all participants, ascending.
@@ -78,9 +78,9 @@ pub struct Intent {
     /// The total size of the keys and rows that the transaction writes, across all nodes. Participants extend
     /// their timeouts in proportion.
     pub(crate) total_bytes: u32,
-    pub(crate) quorums: Quorums,
+    pub(crate) quorum_mode: QuorumMode,
     /// `None` if the transaction only reads: the participant then validates, and persists nothing.
-    pub(crate) members: Option<Members>,
+    pub(crate) members: Option<TransactionMembers>,
     /// The keys that the participant is a replica of, or a fallback for.
     pub parts: Vec<Part>,
 }

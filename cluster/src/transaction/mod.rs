@@ -13,5 +13,5 @@ pub mod paxos;
 pub(crate) mod wire;
 mod write_set;
 
-pub use intent::{Intent, Members, Part, TransactionId};
+pub use intent::{Intent, Part, TransactionId, TransactionMembers};
 pub use write_set::{WriteSet, WriteSetEnv};

@@ -98,13 +98,13 @@ impl PaxosRequest {
 impl TransactionRecord {
     /// Handles `request`. `is_prepared` states that the node holds the transaction's intent, and
     /// `is_store_intact` that it cannot have lost an earlier vote.
-    pub fn handle(&mut self, request: PaxosRequest, is_prepared: bool, is_intact: bool) -> PaxosReply {
+    pub fn handle(&mut self, request: PaxosRequest, is_prepared: bool, is_store_intact: bool) -> PaxosReply {
         if let Some(decision) = self.decision {
             return PaxosReply::Decided(decision);
         }
         match request {
             PaxosRequest::Decide(decision) => PaxosReply::Decided(*self.decision.insert(decision)),
-            _ if !is_intact => PaxosReply::Abstained,
+            _ if !is_store_intact => PaxosReply::Abstained,
             PaxosRequest::Commit { is_decisive } if is_prepared && self.promised == Ballot::ZERO => {
                 self.accepted = Some(Vote { ballot: Ballot::ZERO, decision: Decision::Commit });
                 self.decision = is_decisive.then_some(Decision::Commit);

@@ -12,9 +12,9 @@
 use gyre_storage::{Hlc, KeyRef, Record, SLOTS, Version};
 
 use super::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord, Vote};
-use super::{Intent, Members, Part, TransactionId};
+use super::{Intent, Part, TransactionId, TransactionMembers};
 use crate::key::KeyBuf;
-use crate::level::Quorums;
+use crate::level::QuorumMode;
 use crate::node::NodeId;
 use crate::ring::PREFERENCE_LIST_LEN_MAX;
 use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
@@ -34,7 +34,7 @@ impl Intent {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&self.total_bytes.to_le_bytes());
-        out.push(u8::from(self.quorums == Quorums::Strict));
+        out.push(u8::from(self.quorum_mode == QuorumMode::Strict));
         put_option(&mut out, self.members.as_ref(), |out, members| members.put(out));
         for part in parts {
             out.extend([part.key().db, u8::from(part.is_validated)]);
@@ -53,8 +53,8 @@ impl Intent {
         let mut reader = Reader::new(bytes);
         let id = TransactionId(Version { hlc: Hlc(reader.u64()?), node: reader.u64()? });
         let (started_at, total_bytes) = (Hlc(reader.u64()?), reader.u32()?);
-        let quorums = if reader.bool()? { Quorums::Strict } else { Quorums::Sloppy };
-        let members = reader.option(Members::read)?;
+        let quorum_mode = if reader.bool()? { QuorumMode::Strict } else { QuorumMode::Sloppy };
+        let members = reader.option(TransactionMembers::read)?;
         let mut parts = Vec::new();
         while reader.end().is_err() {
             let (db, is_validated) = (reader.u8()?, reader.bool()?);
@@ -63,11 +63,11 @@ impl Intent {
             let rows = Record::decode(length_prefixed(&mut reader)?).map_err(|_| Malformed)?;
             parts.push(Part { key, read_digest, rows, is_validated });
         }
-        Ok(Intent { id, started_at, total_bytes, quorums, members, parts })
+        Ok(Intent { id, started_at, total_bytes, quorum_mode, members, parts })
     }
 }
 
-impl Members {
+impl TransactionMembers {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.slot.to_le_bytes());
         out.extend_from_slice(&self.epoch.to_le_bytes());
@@ -77,14 +77,14 @@ impl Members {
         }
     }
 
-    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Members, Malformed> {
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<TransactionMembers, Malformed> {
         let (slot, epoch) = (reader.u16()?, reader.u64()?);
         let acceptors = reader.list(PREFERENCE_LIST_LEN_MAX, |reader| reader.u64().map(NodeId))?;
         let nodes = reader.list(usize::from(u16::MAX), |reader| reader.u64().map(NodeId))?;
         if slot >= SLOTS || acceptors.is_empty() {
             return Err(Malformed);
         }
-        Ok(Members { acceptors, nodes, slot, epoch })
+        Ok(TransactionMembers { acceptors, nodes, slot, epoch })
     }
 }
 
@@ -207,14 +207,10 @@ mod tests {
         )
     }
 
-    fn members() -> impl Strategy<Value = Members> {
+    fn members() -> impl Strategy<Value = TransactionMembers> {
         let nodes = || prop::collection::vec(any::<u64>().prop_map(NodeId), 1..=PREFERENCE_LIST_LEN_MAX);
-        (nodes(), nodes(), 0..SLOTS, any::<u64>()).prop_map(|(acceptors, nodes, slot, epoch)| Members {
-            acceptors,
-            nodes,
-            slot,
-            epoch,
-        })
+        (nodes(), nodes(), 0..SLOTS, any::<u64>())
+            .prop_map(|(acceptors, nodes, slot, epoch)| TransactionMembers { acceptors, nodes, slot, epoch })
     }
 
     proptest! {
@@ -226,7 +222,7 @@ mod tests {
             flip in any::<(prop::sample::Index, u8)>(),
         ) {
             let id = TransactionId(Version { hlc: Hlc(7), node: 3 });
-            let intent = Intent { id, started_at: Hlc(5), total_bytes: 9, quorums: Quorums::Strict, members, parts };
+            let intent = Intent { id, started_at: Hlc(5), total_bytes: 9, quorum_mode: QuorumMode::Strict, members, parts };
             let mut bytes = intent.encode();
             prop_assert_eq!(Intent::decode(&bytes), Ok(intent));
             let _ = Intent::decode(&bytes[..cut.index(bytes.len())]);

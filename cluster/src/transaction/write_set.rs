@@ -8,7 +8,7 @@ use hashbrown::HashTable;
 use super::Part;
 use crate::key::KeyBuf;
 use crate::rmw::{self, Rmw, RmwError, RmwReply, limits};
-use crate::topology::Databases;
+use crate::topology::DatabaseRange;
 
 /// The keys that a transaction has accessed, with its own writes applied.
 #[derive(Debug, Default)]
@@ -96,11 +96,11 @@ impl WriteSet {
         let effect = rmw::apply(rmw, &entry.current.clone().detached(), env.now, actor)?;
         if let Some(row) = effect.row {
             let repeated_name_bytes = self.repeated_name_bytes + limits::check_row(key, &row)?;
-            limits::check_repeated(repeated_name_bytes)?;
+            limits::check_repeated_name_bytes(repeated_name_bytes)?;
             self.repeated_name_bytes = repeated_name_bytes;
             self.written_bytes -= entry.rows.bytes();
             let version = (env.stamp)(entry.current.newest_version());
-            let row = row.row(key, version);
+            let row = row.to_row(key, version);
             if row.cell == Cell::Register {
                 // A register row supersedes all earlier rows, so they need not be stored.
                 entry.rows = Record::from_row(&row);
@@ -120,8 +120,8 @@ impl WriteSet {
     }
 
     /// Drops the keys of `databases`, which have been flushed.
-    pub fn flush(&mut self, databases: Databases) {
-        self.keys.retain(|entry| !databases.iter().any(|one| one == entry.key.key().db));
+    pub fn flush(&mut self, databases: DatabaseRange) {
+        self.keys.retain(|entry| !databases.iter().any(|db| db == entry.key.key().db));
     }
 
     /// The written keys, each with its record before and after the transaction's writes.
@@ -190,7 +190,7 @@ mod tests {
 
     fn set(value: &[u8]) -> Rmw<'_> {
         let (condition, expiry) = (SetCondition::Always, ExpiryChange::Clear);
-        Rmw::Set { value, form: None, condition, expiry, get: false }
+        Rmw::Set { value, encoding: None, condition, expiry, get: false }
     }
 
     fn record_of(value: &[u8]) -> Record {

@@ -4,8 +4,8 @@
 //! A transition has two phases ([`TransitionPhase`](crate::topology::TransitionPhase)), each decided by a
 //! majority of the owners ([`crate::paxos`]):
 //!
-//! 1. **Streaming** (`fill` in status output): the new owners stream their future data, using ordinary
-//!    anti-entropy. Requests still go to the old owners only.
+//! 1. **Streaming**: the new owners stream their future data, using ordinary anti-entropy. Requests still go
+//!    to the old owners only.
 //! 2. **Bridge**: each request needs a joint quorum of the old and the new owners. Meanwhile each old owner
 //!    sets a *fence*, after which it rejects requests routed by an earlier plan, so a coordinator that still
 //!    uses one cannot reach a majority. The new owners then run anti-entropy again with enough fenced old
@@ -91,9 +91,9 @@ impl TransitionProgress {
     /// from.
     #[must_use]
     pub fn seconds_left(&self) -> Option<u64> {
-        let (done, left) =
+        let (done, remaining) =
             (u64::from(self.units_done), u64::from(self.units_total.saturating_sub(self.units_done)));
-        (u64::from(self.seconds) * left).checked_div(done)
+        (u64::from(self.seconds) * remaining).checked_div(done)
     }
 }
 
@@ -167,7 +167,7 @@ pub struct Transition {
     /// Since when each down member has been down.
     down_since: BTreeMap<NodeId, MonoMicros>,
     /// The plan that is ready to be proposed, and since when.
-    ready: Option<(Plan, MonoMicros)>,
+    ready_plan: Option<(Plan, MonoMicros)>,
     progress: TransitionProgress,
     obstacle: Option<Obstacle>,
 }
@@ -184,7 +184,7 @@ impl Transition {
             fence: None,
             desired_layout: None,
             down_since: BTreeMap::new(),
-            ready: None,
+            ready_plan: None,
             progress: TransitionProgress::default(),
             obstacle: None,
         }
@@ -204,7 +204,7 @@ impl Transition {
 
     /// Reports that all coordinators reject requests from epochs before `epoch`, and that all requests they
     /// had accepted are stored. `clock` is the HLC value after that.
-    pub fn fenced(&mut self, epoch: u64, clock: Hlc) {
+    pub fn on_fenced(&mut self, epoch: u64, clock: Hlc) {
         if self.fence.is_none_or(|(previous, _)| previous < epoch) {
             self.fence = Some((epoch, clock));
         }
@@ -217,7 +217,7 @@ impl Transition {
         if plan.epoch != self.epoch {
             (self.epoch, self.learned_at, self.learned_at_hlc) = (plan.epoch, now, context.clock);
             self.bytes_received = context.bytes_received;
-            self.ready = None;
+            self.ready_plan = None;
         }
         self.track_down_members(context);
         let is_fenced = self.fence.is_some_and(|(epoch, _)| epoch >= plan.routed_since);
@@ -248,23 +248,23 @@ impl Transition {
     /// Proposes the next plan once this node's proposal delay has elapsed.
     fn propose(&mut self, context: &TransitionContext<'_>) -> Option<TransitionEffect> {
         let desired = self.desired_layout(context);
-        let next = next::plan(context, self.progress, &desired);
+        let next = next::next_plan(context, self.progress, &desired);
         self.obstacle = next.as_ref().err().cloned();
         let now = context.now;
         let Ok(Some(plan)) = next else {
-            self.ready = None;
+            self.ready_plan = None;
             return None;
         };
         let is_stable =
             self.desired_layout.as_ref().is_some_and(|(_, since)| now.since(*since) >= STABLE_PERIOD);
-        if context.topology.plan.change.is_none() && !is_stable {
+        if context.topology.plan.transition.is_none() && !is_stable {
             return None;
         }
-        let since = match &self.ready {
+        let since = match &self.ready_plan {
             Some((previous, since)) if *previous == plan => *since,
             _ => now,
         };
-        self.ready = Some((plan.clone(), since));
+        self.ready_plan = Some((plan.clone(), since));
         let owners = &context.topology.plan.layout.owners;
         let is_up = |owner: &&NodeId| {
             **owner == context.node || context.others.get(owner).is_some_and(|other| other.is_up)

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::{MemberView, TransitionContext, TransitionProgress, streaming};
 use crate::node::NodeId;
-use crate::topology::{Directive, Layout, OwnerShare, Plan, RingChange, TransitionPhase};
+use crate::topology::{Directive, Layout, OwnerShare, Plan, RingTransition, TransitionPhase};
 
 /// An outage requires at least this many owners to be down at once.
-const OUTAGE_MIN: usize = 3;
+const OUTAGE_OWNERS_MIN: usize = 3;
 /// An outage also requires more than `1 / OUTAGE_DIVISOR` of the owners to be down.
 const OUTAGE_DIVISOR: usize = 20;
 
@@ -32,7 +32,7 @@ pub enum Obstacle {
     TooManyChanges,
     /// These joining nodes are down.
     #[error("cannot add {}: unreachable", format_nodes(.0))]
-    JoinerDown(Vec<NodeId>),
+    JoiningNodesDown(Vec<NodeId>),
     /// These owners must hand off data but are down.
     #[error("{} must hand off data but is unreachable: start it, or remove it as dead", format_nodes(.0))]
     SourceDown(Vec<NodeId>),
@@ -41,13 +41,13 @@ pub enum Obstacle {
     Waiting(Vec<NodeId>),
 }
 
-fn names(nodes: &[NodeId]) -> String {
+fn format_nodes(nodes: &[NodeId]) -> String {
     let names: Vec<String> = nodes.iter().map(|node| format!("node {}", &node.to_string()[..16])).collect();
     names.join(", ")
 }
 
 /// The plan to propose, if any. `progress` is this node's own progress.
-pub(super) fn plan(
+pub(super) fn next_plan(
     context: &TransitionContext<'_>,
     progress: TransitionProgress,
     desired: &Layout,
@@ -56,15 +56,15 @@ pub(super) fn plan(
     if let Some(updated) = update_disk_ids(context) {
         return Ok(Some(Plan { epoch: plan.epoch + 1, layout: updated, ..plan.clone() }));
     }
-    let Some(change) = &plan.change else { return start_transition(context, desired) };
-    if must_roll_back(context, change, desired) {
+    let Some(transition) = &plan.transition else { return start_transition(context, desired) };
+    if must_roll_back(context, transition, desired) {
         // Roll back. Requests that still use the joint quorum are harmless while others use only the old
         // owners.
-        return Ok(Some(Plan { epoch: plan.epoch + 1, change: None, ..plan.clone() }));
+        return Ok(Some(Plan { epoch: plan.epoch + 1, transition: None, ..plan.clone() }));
     }
     let is_done = |id: &NodeId| {
-        let own = MemberView { is_up: true, downtime: Duration::ZERO, progress };
-        let member = if *id == context.node { Some(&own) } else { context.others.get(id) };
+        let own_view = MemberView { is_up: true, downtime: Duration::ZERO, progress };
+        let member = if *id == context.node { Some(&own_view) } else { context.others.get(id) };
         member.is_some_and(|member| member.progress.epoch == plan.epoch && member.progress.is_complete())
     };
     // Nodes with nothing to stream or hand off may be down.
@@ -75,7 +75,8 @@ pub(super) fn plan(
     if !missing.is_empty() {
         let is_down = |id: &NodeId| context.others.get(id).is_some_and(|member| !member.is_up);
         let down_sources = streaming::nodes_that_hand_off(context.joint_ring).into_iter().filter(is_down);
-        let down_sources: Vec<NodeId> = down_sources.filter(|id| !change.dead_owners.contains(id)).collect();
+        let down_sources: Vec<NodeId> =
+            down_sources.filter(|id| !transition.dead_owners.contains(id)).collect();
         return Err(if down_sources.is_empty() {
             Obstacle::Waiting(missing)
         } else {
@@ -84,19 +85,20 @@ pub(super) fn plan(
     }
     let epoch = plan.epoch + 1;
     Ok(Some(if plan.phase() == Some(TransitionPhase::Streaming) {
-        let change = Some(RingChange { phase: TransitionPhase::Bridge, ..change.clone() });
-        Plan { epoch, routed_since: epoch, layout: plan.layout.clone(), change }
+        let transition = Some(RingTransition { phase: TransitionPhase::Bridge, ..transition.clone() });
+        Plan { epoch, routed_since: epoch, layout: plan.layout.clone(), transition }
     } else {
-        Plan { epoch, routed_since: epoch, layout: change.layout.clone(), change: None }
+        Plan { epoch, routed_since: epoch, layout: transition.layout.clone(), transition: None }
     }))
 }
 
 /// Whether `node` is a departing owner that must hand off its data.
 pub(super) fn is_leaving(plan: &Plan, node: NodeId) -> bool {
     let is_owner = plan.layout.owners.contains_key(&node);
-    let stays =
-        |change: &RingChange| change.layout.owners.contains_key(&node) || change.dead_owners.contains(&node);
-    is_owner && plan.change.as_ref().is_some_and(|change| !stays(change))
+    let has_no_handoff = |transition: &RingTransition| {
+        transition.layout.owners.contains_key(&node) || transition.dead_owners.contains(&node)
+    };
+    is_owner && plan.transition.as_ref().is_some_and(|transition| !has_no_handoff(transition))
 }
 
 /// The layout with its owners' current disk IDs, if any has changed. Deciding it restores the vote of an
@@ -122,7 +124,7 @@ fn start_transition(context: &TransitionContext<'_>, desired: &Layout) -> Result
     let absent: Vec<NodeId> = layout.owners.keys().copied().filter(is_absent).collect();
     layout.owners.retain(|id, _| !absent.contains(id));
     if layout.is_same_ring(&plan.layout) {
-        return if absent.is_empty() { Ok(None) } else { Err(Obstacle::JoinerDown(absent)) };
+        return if absent.is_empty() { Ok(None) } else { Err(Obstacle::JoiningNodesDown(absent)) };
     }
     let (owners, replication_factor) = (layout.owners.len(), layout.replication_factor);
     if owners < usize::from(replication_factor) && owners < plan.layout.owners.len() {
@@ -137,13 +139,13 @@ fn start_transition(context: &TransitionContext<'_>, desired: &Layout) -> Result
         }
     }
     let is_dead = |id: &NodeId| {
-        let is_waited_for =
+        let is_decommissioning =
             matches!(context.topology.directives.get(*id), Some(Directive::Leave { is_dead: false }));
-        !is_waited_for && !layout.owners.contains_key(id)
+        !is_decommissioning && !layout.owners.contains_key(id)
     };
     let dead_owners: BTreeSet<NodeId> = plan.layout.owners.keys().copied().filter(is_dead).collect();
-    let change = Some(RingChange { phase: TransitionPhase::Streaming, layout, dead_owners });
-    Ok(Some(Plan { epoch: plan.epoch + 1, change, ..plan.clone() }))
+    let transition = Some(RingTransition { phase: TransitionPhase::Streaming, layout, dead_owners });
+    Ok(Some(Plan { epoch: plan.epoch + 1, transition, ..plan.clone() }))
 }
 
 /// Gives each joining node the tokens of a departing node, if there is one. Only that node's ranges then
@@ -161,8 +163,8 @@ fn inherit_tokens(from: &Layout, to: &mut Layout) {
     // longer in use.
     let mut unused: Vec<NodeId> = from.owners.keys().copied().filter(|id| !in_use.contains(id)).collect();
     for (id, share) in to.owners.iter_mut().filter(|(id, _)| !from.owners.contains_key(id)) {
-        let own = || if in_use.contains(id) { unused.pop().unwrap_or(*id) } else { *id };
-        share.token_source = free.pop().unwrap_or_else(own);
+        let fallback_tokens = || if in_use.contains(id) { unused.pop().unwrap_or(*id) } else { *id };
+        share.token_source = free.pop().unwrap_or_else(fallback_tokens);
     }
 }
 
@@ -175,15 +177,15 @@ pub(super) fn owners_to_replace(context: &TransitionContext<'_>, desired: &Layou
     let downtime =
         |id: &NodeId| context.others.get(id).filter(|member| !member.is_up).map(|member| member.downtime);
     let down = |rack: Option<&str>| {
-        let of_rack = owners.iter().filter(|(_, share)| rack.is_none() || share.rack.as_deref() == rack);
-        of_rack.fold((0, 0), |(down, all), (id, _)| (down + usize::from(downtime(id).is_some()), all + 1))
+        let in_rack = owners.iter().filter(|(_, share)| rack.is_none() || share.rack.as_deref() == rack);
+        in_rack.fold((0, 0), |(down, total), (id, _)| (down + usize::from(downtime(id).is_some()), total + 1))
     };
-    let (all_down, all) = down(None);
+    let (total_down, total) = down(None);
     let is_rack_down = owners.values().filter_map(|share| share.rack.as_deref()).any(|rack| {
-        let (down, all) = down(Some(rack));
-        all >= 2 && 2 * down > all
+        let (down, total) = down(Some(rack));
+        total >= 2 && 2 * down > total
     });
-    let is_outage = is_rack_down || (all_down >= OUTAGE_MIN && all_down * OUTAGE_DIVISOR > all);
+    let is_outage = is_rack_down || (total_down >= OUTAGE_OWNERS_MIN && total_down * OUTAGE_DIVISOR > total);
     let is_overdue = |id: &NodeId| downtime(id).is_some_and(|downtime| downtime >= context.replace_after);
     let overdue: BTreeSet<NodeId> = owners.keys().copied().filter(is_overdue).collect();
     let remaining = desired.owners.keys().filter(|id| !overdue.contains(id)).count();
@@ -196,23 +198,23 @@ pub(super) fn owners_to_replace(context: &TransitionContext<'_>, desired: &Layou
 /// `from`, with the share of a single node changed to match `to`.
 fn change_one_node(from: &Layout, to: &Layout) -> Option<Layout> {
     let ids: BTreeSet<NodeId> = from.owners.keys().chain(to.owners.keys()).copied().collect();
-    let other = ids.into_iter().find(|id| from.owners.get(id) != to.owners.get(id))?;
+    let changed = ids.into_iter().find(|id| from.owners.get(id) != to.owners.get(id))?;
     let mut layout = from.clone();
-    match to.owners.get(&other) {
-        Some(share) => layout.owners.insert(other, share.clone()),
-        None => layout.owners.remove(&other),
+    match to.owners.get(&changed) {
+        Some(share) => layout.owners.insert(changed, share.clone()),
+        None => layout.owners.remove(&changed),
     };
     Some(layout)
 }
 
 /// Whether any part of the transition is no longer desired, so that it must be rolled back.
-fn must_roll_back(context: &TransitionContext<'_>, change: &RingChange, desired: &Layout) -> bool {
-    let (layout, next) = (&context.topology.plan.layout, &change.layout);
-    let part = |share: Option<&OwnerShare>| share.map(|share| (share.rack.clone(), share.vnodes));
+fn must_roll_back(context: &TransitionContext<'_>, transition: &RingTransition, desired: &Layout) -> bool {
+    let (layout, next) = (&context.topology.plan.layout, &transition.layout);
+    let placement = |share: Option<&OwnerShare>| share.map(|share| (share.rack.clone(), share.vnodes));
     let is_reverted = |id: &NodeId| {
-        let [old, new, desired] = [layout, next, desired].map(|layout| part(layout.owners.get(id)));
+        let [old, new, desired] = [layout, next, desired].map(|layout| placement(layout.owners.get(id)));
         let is_still_dead =
-            change.dead_owners.contains(id) && !context.others.get(id).is_some_and(|member| member.is_up);
+            transition.dead_owners.contains(id) && !context.others.get(id).is_some_and(|member| member.is_up);
         old != new && desired != new && !is_still_dead
     };
     let is_dead = |id: &NodeId| {

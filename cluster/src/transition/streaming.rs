@@ -12,7 +12,7 @@ use super::{TransitionContext, TransitionProgress};
 use crate::level::{Consistency, Quorum};
 use crate::node::NodeId;
 use crate::ring::{OwnerMasks, Ring, bit};
-use crate::topology::{Directive, Directives, RingChange, TransitionPhase};
+use crate::topology::{Directive, Directives, RingTransition, TransitionPhase};
 
 /// Computes this node's streaming progress, and the slots that are still incomplete.
 ///
@@ -25,17 +25,17 @@ pub(super) fn streaming_progress(
 ) -> (TransitionProgress, SlotSet) {
     let (mut progress, mut incomplete) = (TransitionProgress::default(), SlotSet::default());
     let plan = &context.topology.plan;
-    let Some(change) = &plan.change else { return (progress, incomplete) };
+    let Some(transition) = &plan.transition else { return (progress, incomplete) };
     let is_bridge = plan.phase() == Some(TransitionPhase::Bridge);
     for slot in 0..SLOTS {
-        let (list, masks) = (context.joint_ring.replicas(slot), context.joint_ring.owner_masks(slot));
-        let Some(own_index) = list.iter().position(|&node| node == context.node) else { continue };
-        if !must_stream(own_index, masks) {
+        let (replicas, masks) = (context.joint_ring.replicas(slot), context.joint_ring.owner_masks(slot));
+        let Some(replica_index) = replicas.iter().position(|&node| node == context.node) else { continue };
+        if !must_stream(replica_index, masks) {
             continue;
         }
-        let mut sources = sources(masks, list, change, &context.topology.directives);
+        let mut sources = sources(masks, replicas, transition, &context.topology.directives);
         let mut synced = 0;
-        for (index, &node) in list.iter().enumerate() {
+        for (index, &node) in replicas.iter().enumerate() {
             let since = if is_bridge { fence_of(context, node, fence) } else { Some(learned_at) };
             let is_synced = since.is_some_and(|since| context.verified.get(slot, node) > since);
             if is_synced || (node == context.node && since.is_some()) {
@@ -62,15 +62,15 @@ pub(super) fn nodes_that_stream(joint_ring: &Ring) -> BTreeSet<NodeId> {
 
 /// The nodes, up or down, that must hand off some slot.
 pub(super) fn nodes_that_hand_off(joint_ring: &Ring) -> BTreeSet<NodeId> {
-    nodes_where(joint_ring, |own_index, OwnerMasks { old, new }| old & !new & bit(own_index) != 0)
+    nodes_where(joint_ring, |replica_index, OwnerMasks { old, new }| old & !new & bit(replica_index) != 0)
 }
 
 /// The nodes for which `predicate` holds in some slot, given their replica index and the slot's owner masks.
 fn nodes_where(joint_ring: &Ring, predicate: impl Fn(usize, OwnerMasks) -> bool) -> BTreeSet<NodeId> {
     let mut nodes = BTreeSet::new();
     for slot in 0..SLOTS {
-        let (list, masks) = (joint_ring.replicas(slot), joint_ring.owner_masks(slot));
-        let chosen = list.iter().enumerate().filter(|&(index, _)| predicate(index, masks));
+        let (replicas, masks) = (joint_ring.replicas(slot), joint_ring.owner_masks(slot));
+        let chosen = replicas.iter().enumerate().filter(|&(index, _)| predicate(index, masks));
         nodes.extend(chosen.map(|(_, &node)| node));
     }
     nodes
@@ -86,28 +86,34 @@ fn fence_of(context: &TransitionContext<'_>, node: NodeId, own_fence: Option<Hlc
 }
 
 /// Whether the node at `replica_index` must run anti-entropy for a slot with the owners `masks`.
-fn must_stream(own_index: usize, masks: OwnerMasks) -> bool {
+fn must_stream(replica_index: usize, masks: OwnerMasks) -> bool {
     let OwnerMasks { old, new } = masks;
     let majority = |owners: u8| Consistency::Quorum.needed(owners.count_ones() as usize);
-    let is_new_owner = old & bit(own_index) == 0;
-    let shrinks = majority(new) < majority(old);
+    let is_new_owner = old & bit(replica_index) == 0;
+    let majority_shrinks = majority(new) < majority(old);
     // If the slot gains no owner, one of the remaining owners collects the data of the departing ones.
     let collects_departing_data =
-        new & !old == 0 && old & !new != 0 && new.trailing_zeros() as usize == own_index;
-    new & bit(own_index) != 0 && (is_new_owner || shrinks || collects_departing_data)
+        new & !old == 0 && old & !new != 0 && new.trailing_zeros() as usize == replica_index;
+    new & bit(replica_index) != 0 && (is_new_owner || majority_shrinks || collects_departing_data)
 }
 
 /// The replicas with which a slot must have completed anti-entropy.
-fn sources(masks: OwnerMasks, list: &[NodeId], change: &RingChange, orders: &Directives) -> Quorum {
+fn sources(
+    masks: OwnerMasks,
+    replicas: &[NodeId],
+    transition: &RingTransition,
+    directives: &Directives,
+) -> Quorum {
     let OwnerMasks { old, new } = masks;
     let owners = old.count_ones() as usize;
     // Owners that an operator has declared dead cannot be sources, so the surviving owners have to suffice.
-    let is_dead = |node: &NodeId| matches!(orders.get(*node), Some(Directive::Leave { is_dead: true }));
-    let dead = list.iter().take(owners).filter(|node| is_dead(node)).count();
+    let is_dead = |node: &NodeId| matches!(directives.get(*node), Some(Directive::Leave { is_dead: true }));
+    let dead = replicas.iter().take(owners).filter(|node| is_dead(node)).count();
     let needed = (owners - Consistency::Quorum.needed(owners) + 1).min((owners - dead).max(1));
     let is_awaited = |&(index, node): &(usize, &NodeId)| {
-        old & !new & bit(index) != 0 && !change.dead_owners.contains(node)
+        old & !new & bit(index) != 0 && !transition.dead_owners.contains(node)
     };
-    let leaving = list.iter().enumerate().filter(is_awaited).fold(0, |mask, (index, _)| mask | bit(index));
-    Quorum::of(old, needed).and(Quorum::of(leaving, leaving.count_ones() as usize))
+    let leaving =
+        replicas.iter().enumerate().filter(is_awaited).fold(0, |mask, (index, _)| mask | bit(index));
+    Quorum::of(old, needed).joint_with(Quorum::of(leaving, leaving.count_ones() as usize))
 }

@@ -6,7 +6,7 @@ use super::*;
 use crate::topology::{Directive, Endpoint, Member};
 
 const REPLACE_AFTER: Duration = Duration::from_secs(3_600);
-const ALL: SlotRun = SlotRun { first: 0, last: SLOTS - 1 };
+const ALL_SLOTS: SlotRun = SlotRun { first: 0, last: SLOTS - 1 };
 
 fn member(id: u64) -> Member {
     Member {
@@ -84,10 +84,11 @@ impl Cluster {
                 if is_up { Duration::ZERO } else { Duration::from_secs(self.seconds - self.down_since) };
             (*id, MemberView { is_up, downtime, progress: core.progress() })
         };
-        let all: BTreeMap<NodeId, MemberView> = self.cores.iter().map(|(id, core)| view(id, core)).collect();
+        let views: BTreeMap<NodeId, MemberView> =
+            self.cores.iter().map(|(id, core)| view(id, core)).collect();
         let mut proposed = None;
         for (&node, core) in self.cores.iter_mut().filter(|(id, _)| !self.down.contains(id)) {
-            let mut others = all.clone();
+            let mut others = views.clone();
             others.remove(&node);
             let verified = self.verified.get_mut(&node).unwrap();
             let topology = &self.topology;
@@ -105,10 +106,10 @@ impl Cluster {
             };
             for effect in core.step(&context) {
                 match effect {
-                    TransitionEffect::Fence { epoch, .. } => core.fenced(epoch, clock),
+                    TransitionEffect::Fence { epoch, .. } => core.on_fenced(epoch, clock),
                     TransitionEffect::Repair(_) if repair_completes => {
                         let peers = others.iter().filter(|(_, view)| view.is_up);
-                        peers.for_each(|(&peer, _)| verified.record(peer, &[ALL], clock));
+                        peers.for_each(|(&peer, _)| verified.record(peer, &[ALL_SLOTS], clock));
                     }
                     TransitionEffect::Repair(_) => {}
                     TransitionEffect::Propose(plan) => proposed = Some(plan),
@@ -140,11 +141,11 @@ fn nodes_that_join_together_become_owners_in_one_three_step_transition() {
     cluster.join(5);
     let streaming = cluster.decide();
     assert_eq!((streaming.epoch, streaming.routed_since), (2, 1), "request routing has not changed yet");
-    assert_eq!(streaming.change.as_ref().unwrap().layout.owners.len(), 5);
+    assert_eq!(streaming.transition.as_ref().unwrap().layout.owners.len(), 5);
     let bridge = cluster.decide();
     assert_eq!((bridge.epoch, bridge.routed_since, cluster.owners().len()), (3, 3, 3));
     let done = cluster.decide();
-    assert_eq!((done.change, cluster.owners()), (None, vec![1, 2, 3, 4, 5]));
+    assert_eq!((done.transition, cluster.owners()), (None, vec![1, 2, 3, 4, 5]));
     assert_eq!((0..60).find_map(|_| cluster.advance(true)), None, "no further plan is proposed");
 }
 
@@ -184,7 +185,7 @@ fn a_down_node_blocks_its_removal_unless_it_is_declared_dead() {
     cluster.decide();
     assert_eq!((0..60).find_map(|_| cluster.advance(true)), None, "it must first hand off its data");
     cluster.set_directive(2, Directive::Own { rack: None, vnodes: 8 });
-    assert_eq!(cluster.decide().change, None, "the transition is rolled back");
+    assert_eq!(cluster.decide().transition, None, "the transition is rolled back");
     cluster.set_directive(2, Directive::Leave { is_dead: true });
     (0..3).for_each(|_| drop(cluster.decide()));
     assert_eq!(cluster.owners(), [1, 3, 4]);
@@ -196,10 +197,10 @@ fn a_transition_can_be_canceled_in_either_phase() {
         let mut cluster = Cluster::new(3);
         cluster.join(4);
         (0..steps).for_each(|_| drop(cluster.decide()));
-        let at = Version { hlc: cluster.clock(), node: 1 };
-        cluster.topology.cancel_pending_changes(at);
+        let version = Version { hlc: cluster.clock(), node: 1 };
+        cluster.topology.cancel_pending_changes(version);
         let plan = cluster.decide();
-        assert_eq!((plan.change, cluster.owners()), (None, vec![1, 2, 3]));
+        assert_eq!((plan.transition, cluster.owners()), (None, vec![1, 2, 3]));
         assert_eq!((0..60).find_map(|_| cluster.advance(true)), None, "the transition does not restart");
     }
 }
@@ -209,7 +210,7 @@ fn an_owner_that_lost_its_disk_regains_its_vote_in_a_new_plan() {
     let mut cluster = Cluster::new(3);
     cluster.topology.admit(&Member { incarnation: 5, ..member(2) }).unwrap();
     let plan = cluster.decide();
-    assert_eq!((plan.change, plan.layout.owners[&NodeId(2)].disk_id), (None, 5));
+    assert_eq!((plan.transition, plan.layout.owners[&NodeId(2)].disk_id), (None, 5));
 }
 
 #[test]
@@ -219,7 +220,7 @@ fn a_joining_node_that_stays_down_is_left_out_after_a_timeout() {
     cluster.decide();
     cluster.set_down(&[4]);
     let plan = (0..700).find_map(|_| cluster.advance(true)).expect("the join is rolled back");
-    assert_eq!((plan.change, cluster.owners()), (None, vec![1, 2, 3]));
+    assert_eq!((plan.transition, cluster.owners()), (None, vec![1, 2, 3]));
     cluster.down.clear();
     (0..3).for_each(|_| drop(cluster.decide()));
     assert_eq!(cluster.owners(), [1, 2, 3, 4], "it joins when it returns");
@@ -230,7 +231,7 @@ fn the_next_owner_proposes_if_the_first_is_down() {
     let mut cluster = Cluster::new(4);
     cluster.join(5);
     cluster.set_down(&[1]);
-    assert!(cluster.decide().change.is_some());
+    assert!(cluster.decide().transition.is_some());
 }
 
 #[test]
@@ -280,7 +281,7 @@ fn a_down_source_blocks_a_transition_until_it_is_declared_dead() {
     assert_eq!((0..60).find_map(|_| cluster.advance(true)), None);
     assert_eq!(cluster.cores[&NodeId(1)].obstacle(), Some(&Obstacle::SourceDown(vec![NodeId(2)])));
     cluster.set_directive(2, Directive::Leave { is_dead: true });
-    assert_eq!(cluster.decide().change, None, "the transition is rolled back first");
+    assert_eq!(cluster.decide().transition, None, "the transition is rolled back first");
     (0..3).for_each(|_| drop(cluster.decide()));
     assert_eq!(cluster.owners(), [1, 3, 4, 5]);
 }

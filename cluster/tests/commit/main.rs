@@ -4,22 +4,22 @@
 
 mod model;
 
-use model::{Bug, Transaction};
+use model::{Bug, CommitModel};
 use stateright::{Checker, HasDiscoveries, Model};
 
 /// Three nodes that are replicas of every key.
-fn three_nodes(recoveries_max: u8) -> Transaction {
-    Transaction { nodes: 3, keys: vec![0b111], acceptors: vec![0, 1, 2], recoveries_max, bug: None }
+fn three_nodes(recoveries_max: u8) -> CommitModel {
+    CommitModel { nodes: 3, keys: vec![0b111], acceptors: vec![0, 1, 2], recoveries_max, bug: None }
 }
 
 /// Two keys with different replicas. The coordinator is not an acceptor, so ballot zero needs two remote
 /// votes.
-fn four_nodes(recoveries_max: u8) -> Transaction {
-    Transaction { nodes: 4, keys: vec![0b0111, 0b1110], acceptors: vec![1, 2, 3], recoveries_max, bug: None }
+fn four_nodes(recoveries_max: u8) -> CommitModel {
+    CommitModel { nodes: 4, keys: vec![0b0111, 0b1110], acceptors: vec![1, 2, 3], recoveries_max, bug: None }
 }
 
-fn verify(transaction: Transaction) {
-    let checker = transaction.checker().spawn_dfs().join();
+fn verify(model: CommitModel) {
+    let checker = model.checker().spawn_dfs().join();
     println!("{} states", checker.unique_state_count());
     checker.assert_properties();
 }
@@ -51,8 +51,8 @@ fn every_planted_bug_is_found() {
         (Bug::RecordsDeletedEarly, three_nodes(1)),
         (Bug::DecisionNotPersisted, four_nodes(1)),
     ];
-    for (bug, transaction) in bugs {
-        let checker = Transaction { bug: Some(bug), ..transaction }.checker();
+    for (bug, model) in bugs {
+        let checker = CommitModel { bug: Some(bug), ..model }.checker();
         let found = checker.finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join().discoveries();
         println!("{bug:?}");
         assert!(found.contains_key("atomic") || found.contains_key("recoverable"), "{bug:?} was not found");

@@ -34,7 +34,7 @@ pub(crate) enum Bug {
 
 /// The parameters of the modeled transaction. Sets of nodes are bitmasks.
 #[derive(Clone, Debug)]
-pub(crate) struct Transaction {
+pub(crate) struct CommitModel {
     pub(crate) nodes: usize,
     /// The replicas of each key.
     pub(crate) keys: Vec<u8>,
@@ -73,7 +73,7 @@ enum Phase {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Body {
+pub(crate) enum NetworkMessage {
     Prepare,
     Cancel,
     Forget,
@@ -84,7 +84,7 @@ pub(crate) enum Body {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct State {
     nodes: Vec<Node>,
-    network: BTreeSet<(usize, Body)>,
+    network: BTreeSet<(usize, NetworkMessage)>,
     phase: Phase,
     /// The nodes that the coordinator knows to have prepared: now, and at the time it proposed.
     prepared: u8,
@@ -96,7 +96,7 @@ pub(crate) struct State {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    Deliver { to: usize, body: Body, is_reply_lost: bool },
+    Deliver { to: usize, message: NetworkMessage, is_reply_lost: bool },
     Abort,
     Propose,
     Coordinate,
@@ -110,8 +110,8 @@ fn bit(node: usize) -> u8 {
     1 << node
 }
 
-impl Transaction {
-    fn has(&self, bug: Bug) -> bool {
+impl CommitModel {
+    fn has_bug(&self, bug: Bug) -> bool {
         self.bug == Some(bug)
     }
 
@@ -123,7 +123,7 @@ impl Transaction {
     fn handle(&self, node: &mut Node, request: PaxosRequest) -> PaxosReply {
         if node.memory.is_none() {
             match request {
-                PaxosRequest::Decide(decision) if self.has(Bug::DecisionNotPersisted) => {
+                PaxosRequest::Decide(decision) if self.has_bug(Bug::DecisionNotPersisted) => {
                     return PaxosReply::Decided(decision);
                 }
                 _ if !request.creates_record() => return PaxosReply::Rejected(Ballot::ZERO),
@@ -139,26 +139,27 @@ impl Transaction {
         reply
     }
 
-    fn deliver(&self, state: &mut State, to: usize, body: Body, is_reply_lost: bool) {
+    fn deliver(&self, state: &mut State, to: usize, message: NetworkMessage, is_reply_lost: bool) {
         let node = &mut state.nodes[to];
         let acceptor = self.acceptors.iter().position(|acceptor| *acceptor == to);
-        match body {
-            Body::Prepare if node.memory.is_none() => {
+        match message {
+            NetworkMessage::Prepare if node.memory.is_none() => {
                 node.memory = Some(Entry { is_prepared: true, ..Entry::default() });
                 node.disk = node.memory;
                 state.prepared |= if is_reply_lost || state.phase == Phase::Ended { 0 } else { bit(to) };
             }
-            Body::Prepare => {}
+            NetworkMessage::Prepare => {}
             // Deletions reach the disk later, so a crash may undo them. Here `is_reply_lost` selects that
             // case.
-            Body::Cancel | Body::Forget => {
-                let remaining =
-                    node.memory.filter(|entry| body == Body::Cancel && entry.record != Default::default());
+            NetworkMessage::Cancel | NetworkMessage::Forget => {
+                let remaining = node
+                    .memory
+                    .filter(|entry| message == NetworkMessage::Cancel && entry.record != Default::default());
                 node.memory = remaining.map(|entry| Entry { is_prepared: false, ..entry });
                 node.recovery = node.recovery.filter(|_| remaining.is_some());
                 node.disk = if is_reply_lost { node.disk } else { node.memory };
             }
-            Body::FromCoordinator(request) => {
+            NetworkMessage::FromCoordinator(request) => {
                 match (self.handle(node, request), &mut state.phase, acceptor) {
                     _ if is_reply_lost => {}
                     (reply, Phase::Proposing { proposer, .. }, Some(index)) => {
@@ -168,7 +169,7 @@ impl Transaction {
                     _ => {}
                 }
             }
-            Body::FromRecovery(from, request) => {
+            NetworkMessage::FromRecovery(from, request) => {
                 match (self.handle(node, request), &mut state.nodes[from].recovery, acceptor) {
                     _ if is_reply_lost => {}
                     (PaxosReply::Decided(_), Some(Recovery::Announcing { acknowledged }), _) => {
@@ -187,7 +188,7 @@ impl Transaction {
     /// The coordinator persists its intent and its vote.
     fn propose(&self, state: &mut State) {
         let node = &mut state.nodes[COORDINATOR];
-        if self.has(Bug::CoordinatorRegistersLate) {
+        if self.has_bug(Bug::CoordinatorRegistersLate) {
             node.memory.get_or_insert(Entry { is_prepared: true, ..Entry::default() });
         }
         let reply = self.handle(node, PaxosRequest::Commit { is_decisive: false });
@@ -205,8 +206,8 @@ impl Transaction {
     }
 
     fn abort(&self, state: &mut State) {
-        state.network.extend(self.nodes_in(!bit(COORDINATOR)).map(|node| (node, Body::Cancel)));
-        self.deliver(state, COORDINATOR, Body::Cancel, false);
+        state.network.extend(self.nodes_in(!bit(COORDINATOR)).map(|node| (node, NetworkMessage::Cancel)));
+        self.deliver(state, COORDINATOR, NetworkMessage::Cancel, false);
         (state.phase, state.outcome) = (Phase::Ended, Some(Decision::Abort));
     }
 
@@ -220,34 +221,36 @@ impl Transaction {
                     state.phase = if decision == Decision::Commit { applying } else { Phase::Ended };
                 }
                 _ => {
-                    let body = Body::FromCoordinator(PaxosRequest::Commit {
+                    let message = NetworkMessage::FromCoordinator(PaxosRequest::Commit {
                         is_decisive: proposer.is_one_vote_short(),
                     });
-                    let voters = if self.has(Bug::DecisionMissed) {
+                    let voters = if self.has_bug(Bug::DecisionMissed) {
                         state.prepared
                     } else {
                         state.prepared_at_proposal
                     };
                     let not_requested =
                         self.nodes_in(voters & !requested).filter(|node| self.acceptors.contains(node));
-                    state.network.extend(not_requested.map(|node| (node, body)));
+                    state.network.extend(not_requested.map(|node| (node, message)));
                     state.phase = Phase::Proposing { proposer, requested: voters, learned };
                 }
             },
             Phase::Applying { applied, .. }
                 if applied & state.prepared_at_proposal == state.prepared_at_proposal =>
             {
-                state
-                    .network
-                    .extend(self.nodes_in(state.prepared_at_proposal).map(|node| (node, Body::Forget)));
+                state.network.extend(
+                    self.nodes_in(state.prepared_at_proposal).map(|node| (node, NetworkMessage::Forget)),
+                );
                 state.phase = Phase::Ended;
             }
             Phase::Applying { is_announced: false, applied } => {
-                let body = |node| match state.prepared & bit(node) {
-                    0 => Body::Cancel,
-                    _ => Body::FromCoordinator(PaxosRequest::Decide(Decision::Commit)),
+                let message = |node| match state.prepared & bit(node) {
+                    0 => NetworkMessage::Cancel,
+                    _ => NetworkMessage::FromCoordinator(PaxosRequest::Decide(Decision::Commit)),
                 };
-                state.network.extend(Vec::from_iter(self.nodes_in(u8::MAX).map(|node| (node, body(node)))));
+                state
+                    .network
+                    .extend(Vec::from_iter(self.nodes_in(u8::MAX).map(|node| (node, message(node)))));
                 state.phase = Phase::Applying { is_announced: true, applied };
             }
             _ => {}
@@ -263,11 +266,11 @@ impl Transaction {
         request: PaxosRequest,
     ) {
         for to in nodes {
-            let body = Body::FromRecovery(from, request);
+            let message = NetworkMessage::FromRecovery(from, request);
             if to == from {
-                self.deliver(state, to, body, false);
+                self.deliver(state, to, message, false);
             } else {
-                state.network.insert((to, body));
+                state.network.insert((to, message));
             }
         }
     }
@@ -291,10 +294,11 @@ impl Transaction {
                 NextStep::Pending | NextStep::Failed => return None,
             },
             (Recovery::Announcing { acknowledged }, _) => {
-                let needed = if self.has(Bug::RecordsDeletedEarly) { self.nodes / 2 + 1 } else { self.nodes };
+                let needed =
+                    if self.has_bug(Bug::RecordsDeletedEarly) { self.nodes / 2 + 1 } else { self.nodes };
                 (acknowledged.count_ones() as usize >= needed).then_some(())?;
                 node.recovery = None;
-                state.network.extend(self.nodes_in(u8::MAX).map(|node| (node, Body::Forget)));
+                state.network.extend(self.nodes_in(u8::MAX).map(|node| (node, NetworkMessage::Forget)));
             }
         }
         Some(())
@@ -315,7 +319,7 @@ impl Transaction {
         let has_majority = |replicas: &u8| {
             2 * self.nodes_in(*replicas).filter(has_rows_or_intent).count() > replicas.count_ones() as usize
         };
-        !Transaction::is_visible(state)
+        !CommitModel::is_visible(state)
             || state.outcome != Some(Decision::Abort) && self.keys.iter().all(has_majority)
     }
 
@@ -346,23 +350,23 @@ impl Transaction {
     }
 }
 
-impl Model for Transaction {
+impl Model for CommitModel {
     type State = State;
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
         let mut nodes = vec![Node::default(); self.nodes];
-        if !self.has(Bug::CoordinatorRegistersLate) {
+        if !self.has_bug(Bug::CoordinatorRegistersLate) {
             nodes[COORDINATOR].memory = Some(Entry { is_prepared: true, ..Entry::default() });
         }
-        let network = self.nodes_in(!bit(COORDINATOR)).map(|node| (node, Body::Prepare)).collect();
+        let network = self.nodes_in(!bit(COORDINATOR)).map(|node| (node, NetworkMessage::Prepare)).collect();
         let (phase, prepared) = (Phase::Preparing, bit(COORDINATOR));
         vec![State { nodes, network, phase, prepared, prepared_at_proposal: 0, outcome: None, recoveries: 0 }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        for &(to, body) in &state.network {
-            actions.extend([false, true].map(|is_reply_lost| Action::Deliver { to, body, is_reply_lost }));
+        for &(to, message) in &state.network {
+            actions.extend([false, true].map(|is_reply_lost| Action::Deliver { to, message, is_reply_lost }));
         }
         let has_majority =
             |replicas: &u8| 2 * (replicas & state.prepared).count_ones() > replicas.count_ones();
@@ -379,18 +383,18 @@ impl Model for Transaction {
             if node.memory.is_some() && state.recoveries < self.recoveries_max {
                 actions.push(Action::Recover(index));
             }
-            if self.has(Bug::IntentTimesOut) {
+            if self.has_bug(Bug::IntentTimesOut) {
                 actions.push(Action::TimeOut(index));
             }
         }
     }
 
-    fn next_state(&self, last: &State, action: Action) -> Option<State> {
-        let mut state = last.clone();
+    fn next_state(&self, previous: &State, action: Action) -> Option<State> {
+        let mut state = previous.clone();
         match action {
-            Action::Deliver { to, body, is_reply_lost } => {
-                state.network.remove(&(to, body));
-                self.deliver(&mut state, to, body, is_reply_lost);
+            Action::Deliver { to, message, is_reply_lost } => {
+                state.network.remove(&(to, message));
+                self.deliver(&mut state, to, message, is_reply_lost);
             }
             Action::Abort => self.abort(&mut state),
             Action::Propose => self.propose(&mut state),
@@ -415,29 +419,31 @@ impl Model for Transaction {
             Action::Advance(node) => self.advance(&mut state, node)?,
             Action::Crash(index) => {
                 let node = &mut state.nodes[index];
-                node.disk.iter_mut().for_each(|entry| entry.is_prepared &= !self.has(Bug::IntentInMemory));
+                node.disk
+                    .iter_mut()
+                    .for_each(|entry| entry.is_prepared &= !self.has_bug(Bug::IntentInMemory));
                 (node.memory, node.recovery) = (node.disk, None);
                 if index == COORDINATOR {
                     state.phase = Phase::Ended;
                 }
             }
-            Action::TimeOut(node) => self.deliver(&mut state, node, Body::Cancel, false),
+            Action::TimeOut(node) => self.deliver(&mut state, node, NetworkMessage::Cancel, false),
         }
         if let Phase::Proposing { learned, .. } = &mut state.phase
-            && !self.has(Bug::DecisionMissed)
+            && !self.has_bug(Bug::DecisionMissed)
         {
             *learned = learned.or(state.nodes[COORDINATOR].memory.and_then(|entry| entry.record.decision));
         }
         if state.phase == Phase::Ended {
             (state.prepared, state.prepared_at_proposal) = (0, 0);
         }
-        (state != *last).then_some(state)
+        (state != *previous).then_some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("atomic", Transaction::is_atomic),
-            Property::always("recoverable", Transaction::is_recoverable),
+            Property::always("atomic", CommitModel::is_atomic),
+            Property::always("recoverable", CommitModel::is_recoverable),
             Property::sometimes("committed and forgotten", |_, state: &State| {
                 state.nodes.iter().all(|node| node.has_applied && node.disk.is_none())
             }),

@@ -13,13 +13,13 @@ use world::{Verdict, World};
 const SEEDS: u64 = 5;
 
 /// Runs `check` on clusters of 10 and 50 nodes which have run for `warmup_ms`, under several seeds.
-fn for_each_cluster(warm_ms: u64, check: impl Fn(&mut World) + std::panic::RefUnwindSafe) {
+fn for_each_cluster(warmup_ms: u64, check: impl Fn(&mut World) + std::panic::RefUnwindSafe) {
     let chosen = std::env::var("GYRE_SEED").ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = chosen.map_or(0..SEEDS, |seed| seed..seed + 1);
     for (count, seed) in [10, 50].into_iter().flat_map(|count| seeds.clone().map(move |seed| (count, seed))) {
         let outcome = std::panic::catch_unwind(|| {
             let mut world = World::new(count, seed, GossipSettings::default());
-            world.run_for(warm_ms);
+            world.run_for(warmup_ms);
             check(&mut world);
         });
         if let Err(panic) = outcome {
@@ -39,7 +39,7 @@ fn pairs(world: &World) -> impl Iterator<Item = (usize, usize)> + use<> {
     (0..count).flat_map(move |a| (0..count).map(move |b| (a, b))).filter(|(a, b)| a != b)
 }
 
-fn downs(world: &World) -> Vec<Verdict> {
+fn down_verdicts(world: &World) -> Vec<Verdict> {
     world.verdicts.iter().copied().filter(|verdict| !verdict.is_up).collect()
 }
 
@@ -61,9 +61,9 @@ fn every_node_detects_a_crash_within_the_expected_window() {
         let (dead, at_us) = (world.random_node(), world.now_us());
         world.crash(dead);
         world.run_for(30_000);
-        let found = downs(world);
-        assert_eq!(found.len(), world.count() - 1, "one verdict per surviving node");
-        for verdict in found {
+        let verdicts = down_verdicts(world);
+        assert_eq!(verdicts.len(), world.count() - 1, "one verdict per surviving node");
+        for verdict in verdicts {
             assert_eq!(verdict.peer, dead);
             let after_ms = (verdict.at_us - at_us) / 1_000;
             assert!((17_000..27_000).contains(&after_ms), "after {after_ms} ms");
@@ -94,8 +94,8 @@ fn a_restarted_node_never_marks_a_dead_node_up() {
         world.restart(restarted);
         let before = world.verdicts.len();
         world.run_for(60_000);
-        let found = &world.verdicts[before..];
-        assert!(!found.iter().any(|verdict| verdict.observer == restarted && verdict.peer == dead));
+        let verdicts = &world.verdicts[before..];
+        assert!(!verdicts.iter().any(|verdict| verdict.observer == restarted && verdict.peer == dead));
         assert!(
             pairs(world)
                 .filter(|(_, b)| *b != dead)
@@ -111,10 +111,10 @@ fn a_node_paused_for_a_minute_recovers_and_suspects_no_peer() {
         let paused = world.random_node();
         world.pause(paused, 60_000);
         world.run_for(59_000);
-        assert_eq!(downs(world).len(), world.count() - 1, "all other nodes have marked it down");
+        assert_eq!(down_verdicts(world).len(), world.count() - 1, "all other nodes have marked it down");
         world.run_for(9_000);
         assert!(pairs(world).all(|(a, b)| is_up(world, a, b)));
-        assert!(downs(world).iter().all(|verdict| verdict.observer != paused));
+        assert!(down_verdicts(world).iter().all(|verdict| verdict.observer != paused));
     });
 }
 
@@ -136,7 +136,7 @@ fn twenty_percent_message_loss_causes_no_false_suspicion() {
     for_each_cluster(20_000, |world| {
         world.loss_per_mille = 200;
         world.run_for(300_000);
-        assert_eq!(downs(world), []);
+        assert_eq!(down_verdicts(world), []);
     });
 }
 
@@ -146,10 +146,11 @@ fn a_change_reaches_all_nodes_in_a_few_rounds() {
         for _ in 0..5 {
             world.run_for_random_offset();
             let node = world.random_node();
-            let change = world.change(node);
+            let change = world.change_state(node);
             world.run_for(10_000);
-            let spread = world.spread_us(change).expect("the change reaches all nodes in ten rounds");
-            assert!(spread[spread.len() - 1] < 6_000_000, "{spread:?}");
+            let delays_us =
+                world.propagation_delays_us(change).expect("the change reaches all nodes in ten rounds");
+            assert!(delays_us[delays_us.len() - 1] < 6_000_000, "{delays_us:?}");
         }
     });
 }
@@ -160,7 +161,7 @@ fn a_new_topology_reaches_all_nodes() {
         let before = TopologyFingerprint::of(world.topology(0));
         let mut newer = world.topology(0).clone();
         newer.plan.epoch += 1;
-        world.install(0, newer.clone());
+        world.install_topology(0, newer.clone());
         world.run_for(10_000);
         assert_ne!(TopologyFingerprint::of(&newer), before);
         assert!((0..world.count()).all(|node| *world.topology(node) == newer));

@@ -86,7 +86,7 @@ struct Node {
 }
 
 pub(crate) struct World {
-    random: fastrand::Rng,
+    rng: fastrand::Rng,
     settings: GossipSettings,
     ids: Vec<NodeId>,
     index: HashMap<NodeId, usize>,
@@ -98,7 +98,7 @@ pub(crate) struct World {
     pub(crate) loss_per_mille: u64,
     /// All up and down verdicts; only down verdicts in a cluster of more than [`UP_VERDICT_NODES_MAX`] nodes.
     pub(crate) verdicts: Vec<Verdict>,
-    pub(crate) longest_message: usize,
+    pub(crate) longest_message_bytes: usize,
     changes: Vec<StateChange>,
     effects: Vec<GossipEffect>,
 }
@@ -106,14 +106,14 @@ pub(crate) struct World {
 impl World {
     /// Creates `count` nodes that start within one gossip interval and know only the topology document.
     pub(crate) fn new(count: usize, seed: u64, settings: GossipSettings) -> World {
-        let mut random = fastrand::Rng::with_seed(seed);
-        let mut ids: Vec<NodeId> = (0..count).map(|_| NodeId::from_random(random.u64(..))).collect();
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut ids: Vec<NodeId> = (0..count).map(|_| NodeId::from_random(rng.u64(..))).collect();
         ids.sort_unstable();
         let members = ids.iter().map(|id| member(*id));
         let topology = Rc::new(Topology::bootstrap(1, "simulated", 3, members));
-        let index = ids.iter().enumerate().map(|(at, id)| (*id, at)).collect();
+        let index = ids.iter().enumerate().map(|(node_index, id)| (*id, node_index)).collect();
         let mut world = World {
-            random,
+            rng,
             settings,
             ids,
             index,
@@ -123,16 +123,16 @@ impl World {
             sequence: 0,
             loss_per_mille: 0,
             verdicts: Vec::new(),
-            longest_message: 0,
+            longest_message_bytes: 0,
             changes: Vec::new(),
             effects: Vec::new(),
         };
-        for at in 0..count {
+        for node_index in 0..count {
             // Give each node its own phase. In lockstep, all messages would be in flight at the same time.
-            let delay_us = world.random.u64(..settings.interval_ms * 1_000);
-            let node = world.new_node(at, 1, &topology, world.now_us + delay_us);
+            let delay_us = world.rng.u64(..settings.interval_ms * 1_000);
+            let node = world.new_node(node_index, 1, &topology, world.now_us + delay_us);
             world.nodes.push(node);
-            world.schedule(delay_us, SimEvent::Tick { node: at, incarnation: 1 });
+            world.schedule(delay_us, SimEvent::Tick { node: node_index, incarnation: 1 });
         }
         world
     }
@@ -148,7 +148,7 @@ impl World {
     /// A random node.
     pub(crate) fn random_node(&mut self) -> usize {
         let count = self.nodes.len();
-        self.random.usize(..count)
+        self.rng.usize(..count)
     }
 
     pub(crate) fn run_for(&mut self, ms: u64) {
@@ -164,7 +164,7 @@ impl World {
     /// Runs for a random fraction of an interval, so that the next event is not aligned with any node's
     /// rounds.
     pub(crate) fn run_for_random_offset(&mut self) {
-        let ms = self.random.u64(..self.settings.interval_ms);
+        let ms = self.rng.u64(..self.settings.interval_ms);
         self.run_for(ms);
     }
 
@@ -188,11 +188,14 @@ impl World {
     /// Partitions the nodes for which `is_separated` is true from the rest. If it is false for all, the
     /// partition heals.
     pub(crate) fn partition(&mut self, is_separated: impl Fn(usize) -> bool) {
-        self.nodes.iter_mut().enumerate().for_each(|(at, node)| node.side = u8::from(is_separated(at)));
+        self.nodes
+            .iter_mut()
+            .enumerate()
+            .for_each(|(node_index, node)| node.side = u8::from(is_separated(node_index)));
     }
 
     /// Changes the node's own gossip state. Returns the index of the change.
-    pub(crate) fn change(&mut self, node: usize) -> usize {
+    pub(crate) fn change_state(&mut self, node: usize) -> usize {
         let now = MonoMicros(self.now_us);
         let weight = u32::try_from(self.changes.len()).unwrap_or(0) + 1_000;
         let gossip = &mut self.nodes[node].gossip;
@@ -212,18 +215,18 @@ impl World {
 
     /// The propagation delay of the change to each live node, in microseconds, sorted; `None` if any has not
     /// received it.
-    pub(crate) fn spread_us(&self, change: usize) -> Option<Vec<u64>> {
+    pub(crate) fn propagation_delays_us(&self, change: usize) -> Option<Vec<u64>> {
         let change = &self.changes[change];
         let received = change.received_at_us.iter().zip(&self.nodes).filter(|(_, node)| node.is_alive);
-        let mut spread = received
+        let mut delays_us = received
             .map(|(received, _)| received.map(|received_at_us| received_at_us - change.changed_at_us))
             .collect::<Option<Vec<u64>>>()?;
-        spread.sort_unstable();
-        Some(spread)
+        delays_us.sort_unstable();
+        Some(delays_us)
     }
 
     /// Installs a topology document on `node` only.
-    pub(crate) fn install(&mut self, node: usize, topology: Topology) {
+    pub(crate) fn install_topology(&mut self, node: usize, topology: Topology) {
         self.nodes[node].gossip.set_topology(MonoMicros(self.now_us), &topology);
         self.nodes[node].topology = Rc::new(topology);
     }
@@ -245,13 +248,19 @@ impl World {
         self.nodes.iter_mut().map(|node| std::mem::take(&mut node.sent_bytes)).collect()
     }
 
-    fn new_node(&mut self, at: usize, incarnation: u64, topology: &Rc<Topology>, now_us: u64) -> Node {
+    fn new_node(
+        &mut self,
+        node_index: usize,
+        incarnation: u64,
+        topology: &Rc<Topology>,
+        now_us: u64,
+    ) -> Node {
         let options = GossipOptions {
-            id: self.ids[at],
+            id: self.ids[node_index],
             incarnation,
             node_state: node_state(),
             settings: self.settings,
-            random_seed: self.random.u64(..),
+            random_seed: self.rng.u64(..),
         };
         Node {
             gossip: Gossip::new(options, topology, MonoMicros(now_us)),
@@ -270,11 +279,11 @@ impl World {
     }
 
     fn handle_event(&mut self, event: SimEvent) {
-        let at = match &event {
+        let node_index = match &event {
             SimEvent::Tick { node, .. } => *node,
             SimEvent::Message { to, .. } | SimEvent::Topology { to, .. } => *to,
         };
-        let node = &mut self.nodes[at];
+        let node = &mut self.nodes[node_index];
         if !node.is_alive {
             return;
         }
@@ -289,55 +298,55 @@ impl World {
             SimEvent::Tick { incarnation, .. } => {
                 node.gossip.tick(now, &mut effects);
                 let delay_us = node.gossip.due_at().0 - self.now_us;
-                self.schedule(delay_us, SimEvent::Tick { node: at, incarnation });
+                self.schedule(delay_us, SimEvent::Tick { node: node_index, incarnation });
             }
             SimEvent::Message { from, message, .. } => {
                 node.gossip.receive(now, from, &message, &mut effects);
-                self.record_received_changes(at);
+                self.record_received_changes(node_index);
             }
             SimEvent::Topology { topology, .. } => {
                 let mut merged = (*node.topology).clone();
                 if merged.merge(&topology).expect("one cluster").any() {
-                    self.install(at, merged);
+                    self.install_topology(node_index, merged);
                 }
             }
         }
-        self.perform(at, &mut effects);
+        self.perform(node_index, &mut effects);
         self.effects = effects;
     }
 
-    fn record_received_changes(&mut self, at: usize) {
-        let gossip = &self.nodes[at].gossip;
-        for change in self.changes.iter_mut().filter(|change| change.received_at_us[at].is_none()) {
+    fn record_received_changes(&mut self, node_index: usize) {
+        let gossip = &self.nodes[node_index].gossip;
+        for change in self.changes.iter_mut().filter(|change| change.received_at_us[node_index].is_none()) {
             let view = gossip.peer(change.node, MonoMicros(self.now_us)).expect("all are members");
             if (view.heartbeat.incarnation, view.version) >= (change.incarnation, change.version) {
-                change.received_at_us[at] = Some(self.now_us);
+                change.received_at_us[node_index] = Some(self.now_us);
             }
         }
     }
 
-    fn perform(&mut self, at: usize, effects: &mut Vec<GossipEffect>) {
+    fn perform(&mut self, node_index: usize, effects: &mut Vec<GossipEffect>) {
         for effect in effects.drain(..) {
             match effect {
                 GossipEffect::Send { to, message } => {
                     let bytes = message.encoded_bytes();
-                    self.longest_message = self.longest_message.max(bytes);
-                    self.nodes[at].sent_bytes += bytes as u64;
+                    self.longest_message_bytes = self.longest_message_bytes.max(bytes);
+                    self.nodes[node_index].sent_bytes += bytes as u64;
                     let to = self.index[&to];
                     let message = Box::new(message);
-                    self.send(at, to, SimEvent::Message { from: self.ids[at], to, message });
+                    self.send(node_index, to, SimEvent::Message { from: self.ids[node_index], to, message });
                 }
                 GossipEffect::SendTopology { to } => {
-                    let (to, topology) = (self.index[&to], Rc::clone(&self.nodes[at].topology));
-                    self.send(at, to, SimEvent::Topology { to, topology });
+                    let (to, topology) = (self.index[&to], Rc::clone(&self.nodes[node_index].topology));
+                    self.send(node_index, to, SimEvent::Topology { to, topology });
                 }
-                GossipEffect::Up { peer } => self.record_verdict(at, peer, true),
-                GossipEffect::Down { peer, .. } => self.record_verdict(at, peer, false),
+                GossipEffect::Up { peer } => self.record_verdict(node_index, peer, true),
+                GossipEffect::Down { peer, .. } => self.record_verdict(node_index, peer, false),
                 GossipEffect::DiskSpace { peer, .. } => panic!("unexpected disk space change of {peer}"),
                 GossipEffect::HintTargets { peer, .. } => panic!("unexpected hint targets of {peer}"),
             }
         }
-        assert!(self.longest_message <= MESSAGE_BYTES_MAX);
+        assert!(self.longest_message_bytes <= MESSAGE_BYTES_MAX);
     }
 
     fn record_verdict(&mut self, observer: usize, peer: NodeId, is_up: bool) {
@@ -350,10 +359,10 @@ impl World {
 
     fn send(&mut self, from: usize, to: usize, event: SimEvent) {
         let is_partitioned = self.nodes[from].side != self.nodes[to].side;
-        if is_partitioned || !self.nodes[to].is_alive || self.random.u64(..1_000) < self.loss_per_mille {
+        if is_partitioned || !self.nodes[to].is_alive || self.rng.u64(..1_000) < self.loss_per_mille {
             return;
         }
-        let delay_us = DELAY_US.0 + self.random.u64(..DELAY_US.1 - DELAY_US.0);
+        let delay_us = DELAY_US.0 + self.rng.u64(..DELAY_US.1 - DELAY_US.0);
         self.schedule(delay_us, event);
     }
 }

@@ -12,11 +12,11 @@ const STATES_MAX: usize = 55_000_000;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// No read misses the write in any of the `states` reachable states.
-    Holds { states: usize },
+    Safe { states: usize },
     /// No read misses the write in the first [`STATES_MAX`] states, but there are more.
     Unfinished,
     /// A counterexample: these events end with a read that misses the write.
-    Missed(Vec<Event>),
+    Counterexample(Vec<Event>),
 }
 
 /// Follows every order of events until it ends or reaches a visited state.
@@ -31,7 +31,7 @@ pub(crate) fn explore(model: &Model) -> Outcome {
         path.truncate(depth);
         path.extend(event);
         if state.read == Read::Missed {
-            return Outcome::Missed(path);
+            return Outcome::Counterexample(path);
         }
         if seen.len() > STATES_MAX {
             return Outcome::Unfinished;
@@ -43,7 +43,7 @@ pub(crate) fn explore(model: &Model) -> Outcome {
             }
         }
     }
-    Outcome::Holds { states: seen.len() }
+    Outcome::Safe { states: seen.len() }
 }
 
 /// A hasher for one packed state. Much faster than the standard hasher, which also resists collision attacks.

@@ -33,7 +33,7 @@ use state::PlantedBug;
 /// vacuous.
 fn assert_safe(old: &str, new: &str, dead_owners: &str, states: usize) {
     let outcome = explore(&Model::new(old, new, dead_owners, None));
-    assert_eq!(outcome, Outcome::Holds { states }, "{old} to {new}, declared dead: {dead_owners:?}");
+    assert_eq!(outcome, Outcome::Safe { states }, "{old} to {new}, declared dead: {dead_owners:?}");
 }
 
 #[test]
@@ -86,6 +86,6 @@ fn without_any_one_of_the_rules_a_read_misses_the_write() {
         (PlantedBug::RemainingOwnersSkipRepair, "ABC", "A"),
     ] {
         let outcome = explore(&Model::new(old, new, "", Some(bug)));
-        assert!(matches!(outcome, Outcome::Missed(_)), "{bug:?}, {old} to {new}: {outcome:?}");
+        assert!(matches!(outcome, Outcome::Counterexample(_)), "{bug:?}, {old} to {new}: {outcome:?}");
     }
 }

@@ -1,15 +1,15 @@
 //! The transition relation of the model: the events that are enabled in each state.
 
-use crate::state::{Event, Nodes, PlantedBug, Read, State, Step, Write};
+use crate::state::{Event, NodeSet, PlantedBug, Read, State, Step, Write};
 use gyre_cluster::level::{Consistency, Quorum};
 
 /// The model of one ring transition.
 pub(crate) struct Model {
-    old: Nodes,
-    new: Nodes,
+    old: NodeSet,
+    new: NodeSet,
     /// Old owners that were declared dead. They are neither fenced nor used for anti-entropy, but still
     /// reply to coordinators that reach them.
-    dead_owners: Nodes,
+    dead_owners: NodeSet,
     bug: Option<PlantedBug>,
     old_quorum: Quorum,
     new_quorum: Quorum,
@@ -19,15 +19,15 @@ pub(crate) struct Model {
 
 impl Model {
     pub(crate) fn new(old: &str, new: &str, dead_owners: &str, bug: Option<PlantedBug>) -> Model {
-        let [old, new, dead_owners] = [old, new, dead_owners].map(Nodes::named);
-        let majority = |owners: Nodes| Consistency::Quorum.needed(owners.count());
+        let [old, new, dead_owners] = [old, new, dead_owners].map(NodeSet::from_letters);
+        let majority = |owners: NodeSet| Consistency::Quorum.needed(owners.count());
         // Any set of this many owners intersects every majority.
-        let enough = old.count() - majority(old) + 1;
+        let sources_needed = old.count() - majority(old) + 1;
         let leaving = old.without(new | dead_owners);
         let sources = if bug == Some(PlantedBug::OneSourceFewer) {
-            Quorum::of(old.0, enough - 1)
+            Quorum::of(old.0, sources_needed - 1)
         } else {
-            Quorum::of(old.0, enough).and(Quorum::of(leaving.0, leaving.count()))
+            Quorum::of(old.0, sources_needed).joint_with(Quorum::of(leaving.0, leaving.count()))
         };
         let [old_quorum, new_quorum] = [old, new].map(|owners| Quorum::of(owners.0, majority(owners)));
         Model { old, new, dead_owners, bug, old_quorum, new_quorum, sources }
@@ -60,13 +60,13 @@ impl Model {
     /// that stay must do so only if the majority shrinks.
     fn is_streaming_complete(&self, state: &State) -> bool {
         let shrinks = self.new_quorum.needed() < self.old_quorum.needed();
-        self.new.each().all(|node| {
-            let is_required = if self.old.has(node) {
+        self.new.iter().all(|node| {
+            let is_required = if self.old.contains(node) {
                 shrinks && !self.has_bug(PlantedBug::RemainingOwnersSkipRepair)
             } else {
                 !self.has_bug(PlantedBug::NewOwnersSkipRepair)
             };
-            let itself = if state.fenced.has(node) { node } else { Nodes(0) };
+            let itself = if state.fenced.contains(node) { node } else { NodeSet(0) };
             !is_required || self.sources.is_met_with((state.synced_with[node.index()] | itself).0)
         })
     }
@@ -79,17 +79,17 @@ impl Model {
         }
         let reachable = self.old.without(self.dead_owners);
         let sources = if self.has_bug(PlantedBug::NoFences) { reachable } else { state.fenced };
-        for node in reachable.without(sources).each() {
+        for node in reachable.without(sources).iter() {
             next.push((Event::Fence(node), State { fenced: state.fenced | node, ..*state }));
         }
-        for node in self.new.each() {
-            for with in sources.without(node).each() {
+        for node in self.new.iter() {
+            for source in sources.without(node).iter() {
                 let mut after = *state;
-                after.synced_with[node.index()] = state.synced_with[node.index()] | with;
-                if state.holding.has(with) {
+                after.synced_with[node.index()] = state.synced_with[node.index()] | source;
+                if state.holding.contains(source) {
                     after.holding = state.holding | node;
                 }
-                next.push((Event::AntiEntropy { node, with }, after));
+                next.push((Event::AntiEntropy { node, source }, after));
             }
         }
     }
@@ -98,12 +98,12 @@ impl Model {
     fn delete_key(&self, state: &State, next: &mut Vec<(Event, State)>) {
         // No request relies on new owners before `Closed`, so after a cancellation they can delete the key
         // without rejecting later requests.
-        let (losing, rejects_requests) = match state.step {
+        let (former_owners, rejects_requests) = match state.step {
             Step::Streaming | Step::Bridge => return,
             Step::Closed => (self.old.without(self.new), true),
             Step::Canceled => (self.new.without(self.old), false),
         };
-        for node in losing.each() {
+        for node in former_owners.iter() {
             let deleted = if rejects_requests { state.deleted | node } else { state.deleted };
             next.push((
                 Event::DeleteKey(node),
@@ -122,16 +122,16 @@ impl Model {
     }
 
     /// Whether `node` replies to a coordinator whose latest known step is `view`.
-    fn responds(&self, state: &State, node: Nodes, view: Step) -> bool {
-        let deleted = state.deleted.has(node) && !self.has_bug(PlantedBug::RespondsAfterDeletion);
-        !(state.fenced.has(node) && view < Step::Bridge || deleted && view < Step::Closed)
+    fn responds(&self, state: &State, node: NodeSet, view: Step) -> bool {
+        let deleted = state.deleted.contains(node) && !self.has_bug(PlantedBug::RespondsAfterDeletion);
+        !(state.fenced.contains(node) && view < Step::Bridge || deleted && view < Step::Closed)
     }
 
     /// The quorum for a request made under the step `view`. If `old_owners_suffice` (a planted bug), the
     /// bridge phase needs only a quorum of the old owners.
-    fn level(&self, view: Step, old_suffice: bool) -> Quorum {
+    fn quorum_for(&self, view: Step, old_owners_suffice: bool) -> Quorum {
         match view {
-            Step::Bridge if !old_suffice => self.old_quorum.and(self.new_quorum),
+            Step::Bridge if !old_owners_suffice => self.old_quorum.joint_with(self.new_quorum),
             Step::Streaming | Step::Bridge | Step::Canceled => self.old_quorum,
             Step::Closed => self.new_quorum,
         }
@@ -142,25 +142,25 @@ impl Model {
             Write::Known => return,
             Write::Unsent => {
                 next.extend(Model::possible_views(state).map(|view| {
-                    let write = Write::Running { view, acked: Nodes(0) };
+                    let write = Write::Running { view, acked: NodeSet(0) };
                     (Event::BeginWrite { view }, State { write, ..*state })
                 }));
                 return;
             }
             Write::Running { view, acked } => (view, acked),
         };
-        let to = match view {
+        let targets = match view {
             // In the streaming phase, writes are not sent to the new owners, but streaming may copy the row
             // to them at any time.
             Step::Streaming | Step::Bridge => self.old | self.new,
             Step::Closed => self.new,
             Step::Canceled => self.old,
         };
-        for node in to.without(acked).each().filter(|node| self.responds(state, *node, view)) {
+        for node in targets.without(acked).iter().filter(|node| self.responds(state, *node, view)) {
             let write = Write::Running { view, acked: acked | node };
             next.push((Event::Store(node), State { write, holding: state.holding | node, ..*state }));
         }
-        if self.level(view, self.has_bug(PlantedBug::BridgeWritesCountOld)).is_met_with(acked.0) {
+        if self.quorum_for(view, self.has_bug(PlantedBug::BridgeWritesCountOld)).is_met_with(acked.0) {
             next.push((Event::Acknowledge, State { write: Write::Known, read: Read::Unsent, ..*state }));
         }
     }
@@ -170,7 +170,7 @@ impl Model {
             Read::Ended | Read::Missed => return,
             Read::Unsent => {
                 next.extend(Model::possible_views(state).map(|view| {
-                    let [responded, holding, repaired] = [Nodes(0); 3];
+                    let [responded, holding, repaired] = [NodeSet(0); 3];
                     let read = Read::Running { view, responded, holding, repaired };
                     (Event::BeginRead { view }, State { read, ..*state })
                 }));
@@ -179,30 +179,30 @@ impl Model {
             Read::Running { view, responded, holding, repaired } => (view, responded, holding, repaired),
         };
         let queries_old = self.has_bug(PlantedBug::BridgeReadsQueryOld);
-        let level = self.level(view, queries_old || self.has_bug(PlantedBug::BridgeReadsCountOld));
-        if !level.is_met_with(responded.0) {
+        let quorum = self.quorum_for(view, queries_old || self.has_bug(PlantedBug::BridgeReadsCountOld));
+        if !quorum.is_met_with(responded.0) {
             let targets = match view {
                 Step::Bridge if !queries_old => self.old | self.new,
                 Step::Streaming | Step::Bridge | Step::Canceled => self.old,
                 Step::Closed => self.new,
             };
-            for node in targets.without(responded).each().filter(|node| self.responds(state, *node, view)) {
-                let holding = if state.holding.has(node) { holding | node } else { holding };
+            for node in targets.without(responded).iter().filter(|node| self.responds(state, *node, view)) {
+                let holding = if state.holding.contains(node) { holding | node } else { holding };
                 let read = Read::Running { view, responded: responded | node, holding, repaired };
                 next.push((Event::Query(node), State { read, ..*state }));
             }
-        } else if holding == Nodes(0) {
+        } else if holding == NodeSet(0) {
             let read = if state.write == Write::Known { Read::Missed } else { Read::Ended };
             next.push((Event::ReturnNothing, State { read, ..*state }));
         } else {
             // Read repair: the read returns the row only once a quorum holds it, so that later reads cannot
             // go back in time.
             let lacking = responded.without(holding | repaired);
-            for node in lacking.each().filter(|node| self.responds(state, *node, view)) {
+            for node in lacking.iter().filter(|node| self.responds(state, *node, view)) {
                 let read = Read::Running { view, responded, holding, repaired: repaired | node };
                 next.push((Event::Repair(node), State { read, holding: state.holding | node, ..*state }));
             }
-            if level.is_met_with((holding | repaired).0) {
+            if quorum.is_met_with((holding | repaired).0) {
                 let read = if state.write == Write::Known { Read::Ended } else { Read::Unsent };
                 next.push((Event::ReturnRow, State { write: Write::Known, read, ..*state }));
             }

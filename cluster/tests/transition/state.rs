@@ -5,28 +5,28 @@ use std::ops::BitOr;
 
 /// A set of nodes, as the bit mask that `Quorum` takes. A single node is a set of one.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Nodes(pub(crate) u8);
+pub(crate) struct NodeSet(pub(crate) u8);
 
-impl Nodes {
+impl NodeSet {
     /// The nodes named by these letters, from A to E.
-    pub(crate) fn named(letters: &str) -> Nodes {
-        Nodes(letters.bytes().fold(0, |mask, letter| mask | 1 << (letter - b'A')))
+    pub(crate) fn from_letters(letters: &str) -> NodeSet {
+        NodeSet(letters.bytes().fold(0, |mask, letter| mask | 1 << (letter - b'A')))
     }
 
-    pub(crate) fn has(self, node: Nodes) -> bool {
+    pub(crate) fn contains(self, node: NodeSet) -> bool {
         self.0 & node.0 != 0
     }
 
-    pub(crate) fn without(self, others: Nodes) -> Nodes {
-        Nodes(self.0 & !others.0)
+    pub(crate) fn without(self, others: NodeSet) -> NodeSet {
+        NodeSet(self.0 & !others.0)
     }
 
     pub(crate) fn count(self) -> usize {
         self.0.count_ones() as usize
     }
 
-    pub(crate) fn each(self) -> impl Iterator<Item = Nodes> {
-        (0..NODES_MAX).map(|index| Nodes(1 << index)).filter(move |node| self.has(*node))
+    pub(crate) fn iter(self) -> impl Iterator<Item = NodeSet> {
+        (0..NODES_MAX).map(|index| NodeSet(1 << index)).filter(move |node| self.contains(*node))
     }
 
     /// The array index of a single node.
@@ -35,17 +35,17 @@ impl Nodes {
     }
 }
 
-impl BitOr for Nodes {
-    type Output = Nodes;
+impl BitOr for NodeSet {
+    type Output = NodeSet;
 
-    fn bitor(self, other: Nodes) -> Nodes {
-        Nodes(self.0 | other.0)
+    fn bitor(self, other: NodeSet) -> NodeSet {
+        NodeSet(self.0 | other.0)
     }
 }
 
-impl fmt::Debug for Nodes {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.each().try_for_each(|node| write!(to, "{}", ["A", "B", "C", "D", "E"][node.index()]))
+impl fmt::Debug for NodeSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.iter().try_for_each(|node| write!(f, "{}", ["A", "B", "C", "D", "E"][node.index()]))
     }
 }
 
@@ -71,7 +71,7 @@ pub(crate) enum Write {
     /// `view` is the latest step its coordinator knows.
     Running {
         view: Step,
-        acked: Nodes,
+        acked: NodeSet,
     },
     /// Acknowledged, or returned by a read. Every later read must find the write.
     Known,
@@ -85,9 +85,9 @@ pub(crate) enum Read {
     /// this read.
     Running {
         view: Step,
-        responded: Nodes,
-        holding: Nodes,
-        repaired: Nodes,
+        responded: NodeSet,
+        holding: NodeSet,
+        repaired: NodeSet,
     },
     Ended,
     /// The second read ended without the row, which violates the invariant.
@@ -99,22 +99,22 @@ pub(crate) enum Read {
 pub(crate) struct State {
     pub(crate) step: Step,
     /// The nodes that hold the written row.
-    pub(crate) holding: Nodes,
-    pub(crate) fenced: Nodes,
+    pub(crate) holding: NodeSet,
+    pub(crate) fenced: NodeSet,
     /// Old owners that have deleted the key after losing ownership of it.
-    pub(crate) deleted: Nodes,
+    pub(crate) deleted: NodeSet,
     /// For each node, the owners with which it has completed anti-entropy since they were fenced.
-    pub(crate) synced_with: [Nodes; NODES_MAX],
+    pub(crate) synced_with: [NodeSet; NODES_MAX],
     pub(crate) write: Write,
     pub(crate) read: Read,
 }
 
 pub(crate) const START: State = State {
     step: Step::Streaming,
-    holding: Nodes(0),
-    fenced: Nodes(0),
-    deleted: Nodes(0),
-    synced_with: [Nodes(0); NODES_MAX],
+    holding: NodeSet(0),
+    fenced: NodeSet(0),
+    deleted: NodeSet(0),
+    synced_with: [NodeSet(0); NODES_MAX],
     write: Write::Unsent,
     read: Read::Unsent,
 };
@@ -150,15 +150,15 @@ impl State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     Decide(Step),
-    Fence(Nodes),
-    AntiEntropy { node: Nodes, with: Nodes },
-    DeleteKey(Nodes),
+    Fence(NodeSet),
+    AntiEntropy { node: NodeSet, source: NodeSet },
+    DeleteKey(NodeSet),
     BeginWrite { view: Step },
-    Store(Nodes),
+    Store(NodeSet),
     Acknowledge,
     BeginRead { view: Step },
-    Query(Nodes),
-    Repair(Nodes),
+    Query(NodeSet),
+    Repair(NodeSet),
     ReturnRow,
     ReturnNothing,
 }

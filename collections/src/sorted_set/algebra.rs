@@ -3,14 +3,14 @@
 
 use gyre_storage::{Element, ElementKind, score_key};
 
-use crate::algebra::{Source, diff, inter, limit};
+use crate::algebra::{Source, diff, intersect, parse_limit};
 use crate::args::{double, integer, is};
 use crate::multi_key::destination_and_one_source;
 use crate::{
     CollectionError, CollectionReply, KeyPositions, KeyWriteSet, MultiKeyCommand, MultiKeyResult, score,
 };
 
-use super::{KIND, RangeForm, Scored, members, scored, select};
+use super::{KIND, RangeForm, Scored, members_reply, scored, select};
 use Operation::{Difference, Intersection, Union};
 
 pub(crate) const MULTI_KEY_COMMANDS: &[MultiKeyCommand] = &[
@@ -78,7 +78,7 @@ fn reply_with(
     let options = args.get(1 + keys.len()..).unwrap_or_default();
     let (mut found, with_scores) = combine(keys, options, operation, true)?;
     found.sort_by_key(|(name, score)| (score_key(*score), *name));
-    Ok(MultiKeyResult::reply_only(members(found.into_iter(), with_scores)))
+    Ok(MultiKeyResult::reply_only(members_reply(found.into_iter(), with_scores)))
 }
 
 /// `ZUNIONSTORE destination numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX]`, `ZINTERSTORE` and
@@ -89,14 +89,14 @@ fn store(
     operation: Operation,
 ) -> Result<MultiKeyResult, CollectionError> {
     let options = args.get(2 + keys.len()..).unwrap_or_default();
-    Ok(stored(combine(keys, options, operation, false)?.0.into_iter()))
+    Ok(store_as_sorted_set(combine(keys, options, operation, false)?.0.into_iter()))
 }
 
 /// `ZINTERCARD numkeys key … [LIMIT limit]`: returns the size of the intersection.
 fn zintercard(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     let sources = sources(keys)?;
-    let limit = limit(args.get(1 + keys.len()..).unwrap_or_default())?;
-    Ok(MultiKeyResult::reply_only(CollectionReply::count(inter(&sources).take(limit).count())))
+    let limit = parse_limit(args.get(1 + keys.len()..).unwrap_or_default())?;
+    Ok(MultiKeyResult::reply_only(CollectionReply::count(intersect(&sources).take(limit).count())))
 }
 
 /// `ZRANGESTORE destination source start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count]`: returns the size
@@ -104,12 +104,15 @@ fn zintercard(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, Co
 fn zrangestore(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     let ([source], [_, _, range @ ..]) = (keys, args) else { return Err(CollectionError::SYNTAX) };
     let (found, _) = select(source, range, RangeForm::ZRANGESTORE)?;
-    Ok(stored(found.into_iter().map(scored)))
+    Ok(store_as_sorted_set(found.into_iter().map(scored)))
 }
 
 /// Stores a sorted set of these members.
-pub(crate) fn stored<'a>(members: impl Iterator<Item = Scored<'a>>) -> MultiKeyResult {
-    MultiKeyResult::stored(KIND, members.map(|(name, score)| (name.to_vec(), score::value(score).to_vec())))
+pub(crate) fn store_as_sorted_set<'a>(members: impl Iterator<Item = Scored<'a>>) -> MultiKeyResult {
+    MultiKeyResult::store_and_count(
+        KIND,
+        members.map(|(name, score)| (name.to_vec(), score::encode(score).to_vec())),
+    )
 }
 
 fn sources(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
@@ -204,10 +207,10 @@ impl<'a> WeightedSource<'a> {
 fn union<'a>(sources: &[WeightedSource<'a>], aggregate: Aggregate) -> Vec<Scored<'a>> {
     let mut all: Vec<(&Element, f64)> = sources.iter().copied().flat_map(WeightedSource::members).collect();
     all.sort_by_key(|(member, _)| member.id.raw);
-    all.dedup_by(|(next, score), (member, sum)| {
+    all.dedup_by(|(next, score), (member, aggregated)| {
         let is_same = next.id.raw == member.id.raw;
         if is_same {
-            *sum = aggregate(*sum, *score);
+            *aggregated = aggregate(*aggregated, *score);
         }
         is_same
     });

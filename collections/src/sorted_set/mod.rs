@@ -11,7 +11,7 @@ use crate::args::is;
 use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
 
 pub(crate) use add::{Options, add};
-pub(crate) use algebra::{MULTI_KEY_COMMANDS, stored};
+pub(crate) use algebra::{MULTI_KEY_COMMANDS, store_as_sorted_set};
 use range::{RangeForm, select};
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
@@ -60,7 +60,7 @@ pub(crate) const KIND: ElementKind = ElementKind::SortedSet;
 pub(crate) type Scored<'a> = (&'a [u8], f64);
 
 /// A reply that lists members, optionally with their scores.
-fn members<'a>(members: impl Iterator<Item = Scored<'a>>, with_scores: bool) -> CollectionReply {
+fn members_reply<'a>(members: impl Iterator<Item = Scored<'a>>, with_scores: bool) -> CollectionReply {
     if with_scores {
         CollectionReply::Pairs(
             members

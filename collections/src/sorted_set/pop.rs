@@ -3,7 +3,7 @@
 use crate::random::sample_reply;
 use crate::{CollectionError, CollectionReply, End, KeyWriteSet, args};
 
-use super::{KIND, members, scored};
+use super::{KIND, members_reply, scored};
 
 /// `ZPOPMIN key [count]`, or `ZPOPMAX`: removes the members with the lowest or the highest scores.
 pub(super) fn pop(
@@ -18,7 +18,7 @@ pub(super) fn pop(
     };
     key.check_kind(KIND)?;
     let popped = key.pop(KIND, if is_max { End::Right } else { End::Left }, count.unwrap_or(1));
-    Ok(match (members(popped.iter().map(scored), true), count) {
+    Ok(match (members_reply(popped.iter().map(scored), true), count) {
         // Without a count, the member and its score form a flat array.
         (CollectionReply::Pairs(pair), None) => CollectionReply::Array(pair),
         (pairs, _) => pairs,

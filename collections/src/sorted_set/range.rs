@@ -8,7 +8,7 @@ use gyre_storage::{Element, ElementId};
 use crate::args::{self, bound, integer, is};
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
-use super::{KIND, members, scored};
+use super::{KIND, members_reply, scored};
 
 /// The type of a range's bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,7 +178,7 @@ pub(super) fn zrange(
     form: RangeForm,
 ) -> Result<CollectionReply, CollectionError> {
     let (found, with_scores) = select(key, args, form)?;
-    Ok(members(found.into_iter().map(scored), with_scores))
+    Ok(members_reply(found.into_iter().map(scored), with_scores))
 }
 
 /// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`: returns the number of members

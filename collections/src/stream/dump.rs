@@ -19,9 +19,9 @@ pub(crate) fn to_rdb(key: &KeyWriteSet) -> rdb::StreamValue {
     let head = Head::aggregate(key);
     rdb::StreamValue {
         entries: entries.collect(),
-        last_id: head.last.0,
-        deleted_id: head.deleted.0,
-        entries_added: head.added,
+        last_id: head.last_id.0,
+        max_deleted_id: head.max_deleted_id.0,
+        entries_added: head.entries_added,
         groups: Group::all(key).iter().map(|group| group_to_rdb(key, group)).collect(),
     }
 }
@@ -40,7 +40,7 @@ fn group_to_rdb(key: &KeyWriteSet, group: &Group) -> rdb::ConsumerGroup {
             id: pending.id.0,
             consumer,
             delivered_ms: pending.delivered_ms,
-            count: pending.count,
+            delivery_count: pending.delivery_count,
         }
     });
     let pending = pending.collect();
@@ -52,7 +52,7 @@ fn group_to_rdb(key: &KeyWriteSet, group: &Group) -> rdb::ConsumerGroup {
     let consumers = consumers.collect();
     rdb::ConsumerGroup {
         name: group.name.clone(),
-        last_id: group.last.0,
+        last_id: group.last_delivered_id.0,
         entries_read: group.entries_read,
         consumers,
         pending,
@@ -67,7 +67,11 @@ pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> Vec<(Vec<u
         entry::add(key, Id(entry.id), &fields);
     }
     let last = entry::last(key).unwrap_or_default().max(Id(stream.last_id));
-    let head = Head { last, deleted: Id(stream.deleted_id), added: stream.entries_added };
+    let head = Head {
+        last_id: last,
+        max_deleted_id: Id(stream.max_deleted_id),
+        entries_added: stream.entries_added,
+    };
     Head::update(key, 0, |stored_head| *stored_head = head);
     for rdb_group in &stream.groups {
         let mut group = Group::new(&rdb_group.name);
@@ -82,7 +86,8 @@ pub(crate) fn from_rdb(stream: &rdb::StreamValue, now: UnixMillis) -> Vec<(Vec<u
             let consumer =
                 rdb_group.consumers.get(pending.consumer).map_or(&b""[..], |consumer| &consumer.name);
             let mut delivered = group.new_pending(key, Id(pending.id), consumer);
-            (delivered.delivered_ms, delivered.count) = (pending.delivered_ms, pending.count);
+            (delivered.delivered_ms, delivered.delivery_count) =
+                (pending.delivered_ms, pending.delivery_count);
             delivered.write(key);
         }
     }

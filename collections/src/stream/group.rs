@@ -49,15 +49,15 @@ impl Options {
 pub(super) fn create(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [_, name, start, options @ ..] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     check_stream_name(name)?;
-    let (count, options) = (options.len(), Options::parse(options, true)?);
+    let (option_count, options) = (options.len(), Options::parse(options, true)?);
     let exists = check_stream(key)?;
     if !exists && !options.may_create {
         return Err(NO_KEY);
     }
-    if count > 3 {
+    if option_count > 3 {
         return Err(CollectionError::INVALID_OPTIONS);
     }
-    let start = if *start == b"$" { Head::aggregate(key).last } else { Id::parse(start, 0)? };
+    let start = if *start == b"$" { Head::aggregate(key).last_id } else { Id::parse(start, 0)? };
     if Group::find(key, name).is_some() {
         return Err(CollectionError::text("BUSYGROUP Consumer Group name already exists"));
     }
@@ -76,13 +76,13 @@ pub(super) fn create(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
 
 /// `XGROUP SETID key group id|$ [ENTRIESREAD count]`.
 pub(super) fn set_id(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let [name, group, start, options @ ..] = args else { return Err(CollectionError::INVALID_OPTIONS) };
-    let (count, options) = (options.len(), Options::parse(options, false)?);
-    let mut group = find(key, name, group)?;
-    if count > 2 {
+    let [key_name, group, start, options @ ..] = args else { return Err(CollectionError::INVALID_OPTIONS) };
+    let (option_count, options) = (options.len(), Options::parse(options, false)?);
+    let mut group = find(key, key_name, group)?;
+    if option_count > 2 {
         return Err(CollectionError::INVALID_OPTIONS);
     }
-    let start = if *start == b"$" { Head::aggregate(key).last } else { Id::parse_bound(start, 0)? };
+    let start = if *start == b"$" { Head::aggregate(key).last_id } else { Id::parse_bound(start, 0)? };
     group.set_start(key, start);
     group.entries_read = options.entries_read;
     group.write(key);
@@ -107,8 +107,8 @@ pub(super) fn create_consumer(
     key: &mut KeyWriteSet,
     args: &[&[u8]],
 ) -> Result<CollectionReply, CollectionError> {
-    let &[name, group, consumer] = args else { return Err(CollectionError::INVALID_OPTIONS) };
-    let group = find(key, name, group)?;
+    let &[key_name, group, consumer] = args else { return Err(CollectionError::INVALID_OPTIONS) };
+    let group = find(key, key_name, group)?;
     check_stream_name(consumer)?;
     let is_new = group.consumer(key, consumer).is_none();
     if is_new {
@@ -123,8 +123,8 @@ pub(super) fn delete_consumer(
     key: &mut KeyWriteSet,
     args: &[&[u8]],
 ) -> Result<CollectionReply, CollectionError> {
-    let &[name, group, consumer] = args else { return Err(CollectionError::INVALID_OPTIONS) };
-    let group = find(key, name, group)?;
+    let &[key_name, group, consumer] = args else { return Err(CollectionError::INVALID_OPTIONS) };
+    let group = find(key, key_name, group)?;
     if group.consumer(key, consumer).is_none() {
         return Ok(CollectionReply::Integer(0));
     }
@@ -138,19 +138,19 @@ pub(super) fn delete_consumer(
 }
 
 /// Looks up a group. Fails if the stream or the group does not exist.
-fn find(key: &KeyWriteSet, name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
+fn find(key: &KeyWriteSet, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
     if !check_stream(key)? {
         return Err(NO_KEY);
     }
-    Group::find(key, group).ok_or_else(|| no_group_error(name, group))
+    Group::find(key, group).ok_or_else(|| no_group_error(key_name, group))
 }
 
-pub(super) fn no_group_error(name: &[u8], group: &[u8]) -> CollectionError {
+pub(super) fn no_group_error(key_name: &[u8], group: &[u8]) -> CollectionError {
     CollectionError(
         format!(
             "NOGROUP No such consumer group '{}' for key name '{}'",
             display_name(group),
-            display_name(name)
+            display_name(key_name)
         )
         .into(),
     )

@@ -7,7 +7,7 @@ use gyre_storage::ElementKind;
 use super::entry::{first, to_reply};
 use super::group::no_group_error;
 use super::id::Id;
-use super::pending::number;
+use super::pending::integer_reply;
 use super::state::{Consumer, Group, Head, Pending, check_stream};
 use super::{NO_SUCH_KEY, trim};
 use crate::args::{integer, is};
@@ -32,13 +32,13 @@ impl StreamStats {
 
     /// Whether an entry at or after `start` may have been deleted.
     fn has_deletions_from(&self, start: Id) -> bool {
-        let deleted = self.head.deleted;
+        let deleted = self.head.max_deleted_id;
         self.length > 0 && deleted != Id::ZERO && self.first <= deleted && start <= deleted
     }
 
     /// The number of entries ever added up to `id`, if it can be determined.
     fn added_up_to(&self, id: Id) -> Option<u64> {
-        let Head { last, deleted, added } = self.head;
+        let Head { last_id: last, max_deleted_id: deleted, entries_added: added } = self.head;
         if added == 0 || id == last || self.length == 0 && id < last {
             return Some(added);
         }
@@ -54,33 +54,34 @@ impl StreamStats {
     pub(super) fn entries_read_after(&self, entries_read: Option<u64>, id: Id) -> Option<u64> {
         match entries_read {
             Some(entries_read) if !self.has_deletions_from(id) => Some(entries_read.saturating_add(1)),
-            entries_read if self.head.added == 0 => entries_read,
+            entries_read if self.head.entries_added == 0 => entries_read,
             _ => self.added_up_to(id),
         }
     }
 
     fn lag(&self, group: &Group) -> CollectionReply {
         let entries_read = match group.entries_read {
-            _ if self.head.added == 0 => Some(0),
-            Some(entries_read) if !self.has_deletions_from(group.last) => Some(entries_read),
-            _ => self.added_up_to(group.last),
+            _ if self.head.entries_added == 0 => Some(0),
+            Some(entries_read) if !self.has_deletions_from(group.last_delivered_id) => Some(entries_read),
+            _ => self.added_up_to(group.last_delivered_id),
         };
-        let lag = entries_read
-            .map(|entries_read| i64::from_ne_bytes(self.head.added.wrapping_sub(entries_read).to_ne_bytes()));
+        let lag = entries_read.map(|entries_read| {
+            i64::from_ne_bytes(self.head.entries_added.wrapping_sub(entries_read).to_ne_bytes())
+        });
         lag.map_or(CollectionReply::Nil, CollectionReply::Integer)
     }
 }
 
-fn name(name: &str) -> CollectionReply {
+fn name_reply(name: &str) -> CollectionReply {
     CollectionReply::bytes(name.as_bytes())
 }
 
-fn id(id: Id) -> CollectionReply {
+fn id_reply(id: Id) -> CollectionReply {
     CollectionReply::Bytes(id.text())
 }
 
-fn map<const N: usize>(pairs: [(&str, CollectionReply); N]) -> CollectionReply {
-    CollectionReply::Map(pairs.into_iter().flat_map(|(key, value)| [name(key), value]).collect())
+fn map_reply<const N: usize>(pairs: [(&str, CollectionReply); N]) -> CollectionReply {
+    CollectionReply::Map(pairs.into_iter().flat_map(|(key, value)| [name_reply(key), value]).collect())
 }
 
 /// `XINFO STREAM key [FULL [COUNT count]]`.
@@ -107,10 +108,10 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         ("length", CollectionReply::count(key.len(ElementKind::StreamEntry))),
         ("radix-tree-keys", CollectionReply::count(nodes)),
         ("radix-tree-nodes", CollectionReply::count(nodes + 1)),
-        ("last-generated-id", id(stats.head.last)),
-        ("max-deleted-entry-id", id(stats.head.deleted)),
-        ("entries-added", number(stats.head.added)),
-        ("recorded-first-entry-id", id(stats.first)),
+        ("last-generated-id", id_reply(stats.head.last_id)),
+        ("max-deleted-entry-id", id_reply(stats.head.max_deleted_id)),
+        ("entries-added", integer_reply(stats.head.entries_added)),
+        ("recorded-first-entry-id", id_reply(stats.first)),
     ];
     if let Some(count) = full {
         let entries = key.iter(ElementKind::StreamEntry, 0).take(count).map(to_reply);
@@ -126,7 +127,7 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         fields.push(("first-entry", at(Some(0))));
         fields.push(("last-entry", at(key.len(ElementKind::StreamEntry).checked_sub(1))));
     }
-    Ok(CollectionReply::Map(fields.into_iter().flat_map(|(key, value)| [name(key), value]).collect()))
+    Ok(CollectionReply::Map(fields.into_iter().flat_map(|(key, value)| [name_reply(key), value]).collect()))
 }
 
 /// Describes a group for `XINFO STREAM … FULL`, with up to `count` pending entries for the group and for each
@@ -137,29 +138,33 @@ fn describe_group(key: &KeyWriteSet, group: &Group, stats: &StreamStats, count: 
     let all = pending.iter().take(count).map(|pending| {
         let consumer = CollectionReply::bytes(&pending.consumer);
         CollectionReply::Array(vec![
-            id(pending.id),
+            id_reply(pending.id),
             consumer,
-            number(pending.delivered_ms),
-            number(pending.count),
+            integer_reply(pending.delivered_ms),
+            integer_reply(pending.delivery_count),
         ])
     });
     let consumers = group.consumers(key).into_iter().map(|consumer| {
         let owned = by_consumer.get(&consumer.name[..]).map_or(&[][..], Vec::as_slice);
         let owned_entries = owned.iter().take(count).map(|pending| {
-            CollectionReply::Array(vec![id(pending.id), number(pending.delivered_ms), number(pending.count)])
+            CollectionReply::Array(vec![
+                id_reply(pending.id),
+                integer_reply(pending.delivered_ms),
+                integer_reply(pending.delivery_count),
+            ])
         });
-        map([
+        map_reply([
             ("name", CollectionReply::bytes(&consumer.name)),
-            ("seen-time", number(consumer.seen_ms)),
-            ("active-time", consumer.active_ms.map_or(CollectionReply::Integer(-1), number)),
+            ("seen-time", integer_reply(consumer.seen_ms)),
+            ("active-time", consumer.active_ms.map_or(CollectionReply::Integer(-1), integer_reply)),
             ("pel-count", CollectionReply::count(owned.len())),
             ("pending", CollectionReply::Array(owned_entries.collect())),
         ])
     });
-    map([
+    map_reply([
         ("name", CollectionReply::bytes(&group.name)),
-        ("last-delivered-id", id(group.last)),
-        ("entries-read", group.entries_read.map_or(CollectionReply::Nil, number)),
+        ("last-delivered-id", id_reply(group.last_delivered_id)),
+        ("entries-read", group.entries_read.map_or(CollectionReply::Nil, integer_reply)),
         ("lag", stats.lag(group)),
         ("pel-count", CollectionReply::count(pending.len())),
         ("pending", CollectionReply::Array(all.collect())),
@@ -181,12 +186,12 @@ pub(super) fn groups(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionRep
     }
     let stats = StreamStats::of(key);
     let groups = Group::all(key).into_iter().map(|group| {
-        map([
+        map_reply([
             ("name", CollectionReply::bytes(&group.name)),
             ("consumers", CollectionReply::count(group.consumers(key).len())),
             ("pending", CollectionReply::count(group.all_pending(key, Id::ZERO).count())),
-            ("last-delivered-id", id(group.last)),
-            ("entries-read", group.entries_read.map_or(CollectionReply::Nil, number)),
+            ("last-delivered-id", id_reply(group.last_delivered_id)),
+            ("entries-read", group.entries_read.map_or(CollectionReply::Nil, integer_reply)),
             ("lag", stats.lag(&group)),
         ])
     });
@@ -203,11 +208,14 @@ pub(super) fn consumers(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collect
     let pending: Vec<Pending> = group.all_pending(key, Id::ZERO).collect();
     let (by_consumer, now) = (by_consumer(&pending), key.now().0);
     let consumers = group.consumers(key).into_iter().map(|Consumer { name, seen_ms, active_ms }| {
-        map([
+        map_reply([
             ("name", CollectionReply::bytes(&name)),
             ("pending", CollectionReply::count(by_consumer.get(&name[..]).map_or(0, Vec::len))),
-            ("idle", number(now.saturating_sub(seen_ms))),
-            ("inactive", active_ms.map_or(CollectionReply::Integer(-1), |ms| number(now.saturating_sub(ms)))),
+            ("idle", integer_reply(now.saturating_sub(seen_ms))),
+            (
+                "inactive",
+                active_ms.map_or(CollectionReply::Integer(-1), |ms| integer_reply(now.saturating_sub(ms))),
+            ),
         ])
     });
     Ok(CollectionReply::Array(consumers.collect()))

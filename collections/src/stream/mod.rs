@@ -88,7 +88,7 @@ fn xadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
         return Ok(CollectionReply::Nil);
     }
     // Do ordered reads before the first write: afterward, they would force a copy of the elements.
-    let (Head { last, added, .. }, rank) = (Head::aggregate(key), key.primary_rank());
+    let (Head { last_id: last, entries_added: added, .. }, rank) = (Head::aggregate(key), key.primary_rank());
     if last == Id::MAX {
         return Err(CollectionError::text(
             "ERR The stream has exhausted the last possible ID, unable to add more items",
@@ -103,10 +103,10 @@ fn xadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
         "ERR The ID specified in XADD is equal or smaller than the target stream top item",
     ))?;
     let own_head = Head::all(key).find(|(head_rank, _)| *head_rank == rank).unwrap_or_default().1;
-    gaps::record_gap(key, own_head.last, id);
+    gaps::record_gap(key, own_head.last_id, id);
     Head::update(key, rank, |head| {
-        head.last = id;
-        head.added = head.added.wrapping_add(1);
+        head.last_id = id;
+        head.entries_added = head.entries_added.wrapping_add(1);
     });
     entry::add(key, id, rest);
     if let Some(trim) = trim {
@@ -175,9 +175,10 @@ fn xdel(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     }
     let ids: Vec<Id> = args.iter().map(|arg| Id::parse(arg, 0)).collect::<Result<_, _>>()?;
     let deleted: Vec<Id> = ids.into_iter().filter(|id| key.remove_by_id(entry::element_id(*id))).collect();
-    if let Some(greatest) = deleted.iter().max().filter(|greatest| **greatest > Head::aggregate(key).deleted)
+    if let Some(greatest) =
+        deleted.iter().max().filter(|greatest| **greatest > Head::aggregate(key).max_deleted_id)
     {
-        Head::update(key, key.primary_rank(), |head| head.deleted = *greatest);
+        Head::update(key, key.primary_rank(), |head| head.max_deleted_id = *greatest);
     }
     Ok(CollectionReply::count(deleted.len()))
 }
@@ -192,7 +193,7 @@ fn xtrim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Colle
     if !check_stream(key)? {
         return Ok(CollectionReply::Integer(0));
     }
-    Ok(CollectionReply::count(trim.map_or(0, |trim| trim.run(key, Head::aggregate(key).added))))
+    Ok(CollectionReply::count(trim.map_or(0, |trim| trim.run(key, Head::aggregate(key).entries_added))))
 }
 
 /// `XSETID key last-id [ENTRIESADDED count] [MAXDELETEDID id]`.
@@ -220,7 +221,7 @@ fn xsetid(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
         return Err(NO_SUCH_KEY);
     }
     let current = Head::aggregate(key);
-    if id < current.deleted {
+    if id < current.max_deleted_id {
         return Err(CollectionError::text(
             "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id",
         ));
@@ -236,15 +237,15 @@ fn xsetid(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
             "ERR The entries_added specified in XSETID is smaller than the target stream length",
         ));
     }
-    let heads: Vec<u8> = Head::all(key).filter(|(_, head)| head.last > id).map(|(rank, _)| rank).collect();
+    let heads: Vec<u8> = Head::all(key).filter(|(_, head)| head.last_id > id).map(|(rank, _)| rank).collect();
     (0..=SHARED_RANK).for_each(|rank| gaps::clear(key, rank));
-    heads.into_iter().for_each(|rank| Head::update(key, rank, |head| head.last = id));
+    heads.into_iter().for_each(|rank| Head::update(key, rank, |head| head.last_id = id));
     Head::update(key, key.primary_rank(), |head| {
-        let added_by_others = current.added.wrapping_sub(head.added);
+        let added_by_others = current.entries_added.wrapping_sub(head.entries_added);
         *head = Head {
-            last: id,
-            deleted: if deleted == Id::ZERO { head.deleted } else { deleted },
-            added: added.map_or(head.added, |added| added.wrapping_sub(added_by_others)),
+            last_id: id,
+            max_deleted_id: if deleted == Id::ZERO { head.max_deleted_id } else { deleted },
+            entries_added: added.map_or(head.entries_added, |added| added.wrapping_sub(added_by_others)),
         };
     });
     Ok(CollectionReply::Ok)

@@ -26,13 +26,13 @@ pub(super) fn xack(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionRe
 }
 
 /// Looks up `group`. `key_name` is used only in the error message.
-fn find(key: &KeyWriteSet, name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
+fn find(key: &KeyWriteSet, key_name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
     check_stream(key)?;
     Group::find(key, group).ok_or_else(|| {
         CollectionError(
             format!(
                 "NOGROUP No such key '{}' or consumer group '{}'",
-                display_name(name),
+                display_name(key_name),
                 display_name(group)
             )
             .into(),
@@ -43,12 +43,12 @@ fn find(key: &KeyWriteSet, name: &[u8], group: &[u8]) -> Result<Group, Collectio
 /// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`. The first argument is the key's
 /// name.
 pub(super) fn xpending(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let (name, group, range) = match args {
-        [name, group, range @ ..] if matches!(range.len(), 0 | 3..=6) => (name, group, range),
+    let (key_name, group, range) = match args {
+        [key_name, group, range @ ..] if matches!(range.len(), 0 | 3..=6) => (key_name, group, range),
         _ => return Err(CollectionError::SYNTAX),
     };
     if range.is_empty() {
-        return Ok(summary(key, &find(key, name, group)?));
+        return Ok(summary(key, &find(key, key_name, group)?));
     }
     let (idle, range) = match range {
         [arg, idle, range @ ..] if is(arg, "idle") => {
@@ -60,7 +60,7 @@ pub(super) fn xpending(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collecti
     let [start, end, count, consumer @ ..] = range else { return Err(CollectionError::SYNTAX) };
     let count = usize::try_from(integer(count)?).unwrap_or(0);
     let (start, end) = (Id::parse_start(start)?, Id::parse_end(end)?);
-    let group = find(key, name, group)?;
+    let group = find(key, key_name, group)?;
     let matches_filter = |pending: &Pending| {
         consumer.first().is_none_or(|consumer| pending.consumer == **consumer)
             && u64::try_from(idle).map_or(true, |idle| pending.idle_ms(key) >= idle)
@@ -70,8 +70,8 @@ pub(super) fn xpending(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collecti
         CollectionReply::Array(vec![
             CollectionReply::Bytes(pending.id.text()),
             CollectionReply::bytes(&pending.consumer),
-            number(pending.idle_ms(key)),
-            number(pending.count),
+            integer_reply(pending.idle_ms(key)),
+            integer_reply(pending.delivery_count),
         ])
     });
     Ok(CollectionReply::Array(entries.collect()))
@@ -103,7 +103,7 @@ fn summary(key: &KeyWriteSet, group: &Group) -> CollectionReply {
     ])
 }
 
-pub(super) fn number(number: u64) -> CollectionReply {
+pub(super) fn integer_reply(number: u64) -> CollectionReply {
     CollectionReply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
@@ -120,11 +120,11 @@ fn touch_consumer(key: &mut KeyWriteSet, group: &Group, name: &[u8]) -> Consumer
 struct Claim {
     min_idle_ms: u64,
     delivered_ms: u64,
-    count: Option<u64>,
+    retry_count: Option<u64>,
     is_forced: bool,
     is_just_id: bool,
     /// `LASTID`: the group's last delivered ID is raised to at least this.
-    last: Id,
+    last_id: Id,
 }
 
 impl Claim {
@@ -135,10 +135,10 @@ impl Claim {
         Ok(Claim {
             min_idle_ms,
             delivered_ms: key.now().0,
-            count: None,
+            retry_count: None,
             is_forced,
             is_just_id,
-            last: Id::ZERO,
+            last_id: Id::ZERO,
         })
     }
 
@@ -168,14 +168,16 @@ impl Claim {
                     self.delivered_ms = time(number(ms, "ERR Invalid TIME option argument for XCLAIM")?);
                     rest
                 }
-                [name, count, rest @ ..] if is(name, "retrycount") => {
-                    self.count =
-                        u64::try_from(number(count, "ERR Invalid RETRYCOUNT option argument for XCLAIM")?)
-                            .ok();
+                [name, retry_count, rest @ ..] if is(name, "retrycount") => {
+                    self.retry_count = u64::try_from(number(
+                        retry_count,
+                        "ERR Invalid RETRYCOUNT option argument for XCLAIM",
+                    )?)
+                    .ok();
                     rest
                 }
                 [name, id, rest @ ..] if is(name, "lastid") => {
-                    self.last = Id::parse(id, 0)?;
+                    self.last_id = Id::parse(id, 0)?;
                     rest
                 }
                 [name, ..] => {
@@ -206,8 +208,9 @@ impl Claim {
         pending: &mut Pending,
         consumer: &mut Consumer,
     ) -> CollectionReply {
-        let incremented = pending.count.saturating_add(u64::from(!self.is_just_id));
-        (pending.delivered_ms, pending.count) = (self.delivered_ms, self.count.unwrap_or(incremented));
+        let incremented = pending.delivery_count.saturating_add(u64::from(!self.is_just_id));
+        (pending.delivered_ms, pending.delivery_count) =
+            (self.delivered_ms, self.retry_count.unwrap_or(incremented));
         pending.consumer.clone_from(&consumer.name);
         pending.write(key);
         consumer.active_ms = Some(key.now().0);
@@ -221,8 +224,8 @@ impl Claim {
 /// `XCLAIM key group consumer min-idle-time id … [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE] [JUSTID]
 /// [LASTID id]`. The first argument is the key's name.
 pub(super) fn xclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let [name, group, consumer, min_idle, rest @ ..] = args else { return Err(CollectionError::SYNTAX) };
-    let mut group = find(key, name, group)?;
+    let [key_name, group, consumer, min_idle, rest @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    let mut group = find(key, key_name, group)?;
     let mut claim = Claim::new(key, min_idle, "ERR Invalid min-idle-time argument for XCLAIM")?;
     let ids: Vec<Id> = rest.iter().map_while(|arg| Id::parse(arg, 0).ok()).collect();
     claim.parse_options(key, rest.get(ids.len()..).unwrap_or_default())?;
@@ -234,8 +237,8 @@ pub(super) fn xclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         };
         check_repetitions(ids.iter().filter_map(|id| key.get_by_id(element_id(*id))), reply_bytes)?;
     }
-    if claim.last > group.last {
-        group.set_start(key, claim.last);
+    if claim.last_id > group.last_delivered_id {
+        group.set_start(key, claim.last_id);
         group.write(key);
     }
     let mut consumer = touch_consumer(key, &group, consumer);

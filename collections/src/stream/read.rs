@@ -101,7 +101,7 @@ impl ReadStart {
     pub fn parse(key: &KeyWriteSet, arg: &[u8]) -> Result<ReadStart, CollectionError> {
         check_stream(key)?;
         match arg {
-            b"$" => Ok(ReadStart(Head::aggregate(key).last)),
+            b"$" => Ok(ReadStart(Head::aggregate(key).last_id)),
             b">" => Err(CollectionError::text(
                 "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
             )),
@@ -126,25 +126,25 @@ pub(super) fn xread(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionR
 /// Checks that `XREADGROUP` can read `key`, named `key_name`, with this `group` and `start` argument.
 pub fn check_group_read(
     key: &KeyWriteSet,
-    name: &[u8],
+    key_name: &[u8],
     group: &[u8],
     start: &[u8],
 ) -> Result<(), CollectionError> {
-    find_group(key, name, group, start).map(drop)
+    find_group(key, key_name, group, start).map(drop)
 }
 
 /// Returns the group and, if `start` requests the consumer's history, the ID after which it begins.
 fn find_group(
     key: &KeyWriteSet,
-    name: &[u8],
+    key_name: &[u8],
     group: &[u8],
     start: &[u8],
 ) -> Result<(Group, Option<Id>), CollectionError> {
     check_stream(key)?;
     let found = Group::find(key, group).ok_or_else(|| {
-        let (name, group) = (display_name(name), display_name(group));
+        let (key_name, group) = (display_name(key_name), display_name(group));
         let text = format!(
-            "NOGROUP No such key '{name}' or consumer group '{group}' in XREADGROUP with GROUP option"
+            "NOGROUP No such key '{key_name}' or consumer group '{group}' in XREADGROUP with GROUP option"
         );
         CollectionError(text.into())
     })?;
@@ -161,8 +161,10 @@ fn find_group(
 /// `XREADGROUP` on one stream, with the arguments `key group consumer count noack|ack start`. Returns nil if
 /// there are no new entries.
 pub(super) fn xreadgroup(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
-    let &[name, group, consumer, count, ack_mode, start] = args else { return Err(CollectionError::SYNTAX) };
-    let (mut group, start) = find_group(key, name, group, start)?;
+    let &[key_name, group, consumer, count, ack_mode, start] = args else {
+        return Err(CollectionError::SYNTAX);
+    };
+    let (mut group, start) = find_group(key, key_name, group, start)?;
     let (count, now) = (parse_count(count)?, key.now().0);
     let existing = group.consumer(key, consumer);
     let mut consumer =
@@ -196,13 +198,16 @@ pub(super) fn xreadgroup(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collec
 fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, CollectionReply)> {
     let cursors = group.cursors(key);
     let cursor_of = |rank: u8| {
-        cursors.iter().find(|(cursor_rank, _)| *cursor_rank == rank).map_or(group.last, |(_, cursor)| *cursor)
+        cursors
+            .iter()
+            .find(|(cursor_rank, _)| *cursor_rank == rank)
+            .map_or(group.last_delivered_id, |(_, cursor)| *cursor)
     };
-    let first = cursors.iter().map(|(_, cursor)| *cursor).min().unwrap_or(group.last);
+    let first = cursors.iter().map(|(_, cursor)| *cursor).min().unwrap_or(group.last_delivered_id);
     let is_new = |entry: &&Element| id_of(entry) > cursor_of(writer_rank(entry));
     let late = gaps::late_entries(key, cursors.iter().map(|(rank, _)| *rank));
-    group.late.retain(|id| late.contains(id));
-    let missed = late.iter().filter(|id| **id > group.start && !group.late.contains(id));
+    group.delivered_late_ids.retain(|id| late.contains(id));
+    let missed = late.iter().filter(|id| **id > group.start && !group.delivered_late_ids.contains(id));
     let missed = missed
         .filter_map(|id| key.get_by_id(entry::element_id(*id)))
         .filter(|entry| !is_new(entry))
@@ -212,12 +217,12 @@ fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, C
     let (missed_count, count) = (delivered.len(), count - delivered.len());
     let entries = key.iter(ElementKind::StreamEntry, count_through(key, first)).filter(is_new).take(count);
     delivered.extend(entries.map(|entry| (id_of(entry), to_reply(entry))));
-    group.late.extend(delivered.iter().map(|(id, _)| *id).filter(|id| late.contains(id)));
-    let counts = StreamStats::of(key);
-    for (id, _) in delivered.iter().filter(|(id, _)| *id > group.last) {
-        group.entries_read = counts.entries_read_after(group.entries_read, *id);
+    group.delivered_late_ids.extend(delivered.iter().map(|(id, _)| *id).filter(|id| late.contains(id)));
+    let stats = StreamStats::of(key);
+    for (id, _) in delivered.iter().filter(|(id, _)| *id > group.last_delivered_id) {
+        group.entries_read = stats.entries_read_after(group.entries_read, *id);
     }
-    let is_behind = cursors.iter().any(|(_, cursor)| *cursor < group.last);
+    let is_behind = cursors.iter().any(|(_, cursor)| *cursor < group.last_delivered_id);
     if let Some((last, _)) = delivered.iter().skip(missed_count).next_back() {
         group.advance(key, &cursors, *last, delivered.len() - missed_count == count);
         group.write(key);
@@ -225,7 +230,7 @@ fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, C
         group.write(key);
     } else if is_behind {
         // Advance the per-rank cursors, or the next read would scan the same entries again.
-        group.advance(key, &cursors, group.last, false);
+        group.advance(key, &cursors, group.last_delivered_id, false);
         group.write(key);
     }
     delivered
@@ -246,7 +251,7 @@ fn history(
     let entries = owned.into_iter().map(|mut pending| {
         let entry = key.get_by_id(entry::element_id(pending.id)).map(fields_reply);
         if entry.is_some() {
-            (pending.delivered_ms, pending.count) = (now, pending.count.saturating_add(1));
+            (pending.delivered_ms, pending.delivery_count) = (now, pending.delivery_count.saturating_add(1));
             pending.write(key);
         }
         CollectionReply::Array(vec![

@@ -35,8 +35,8 @@ const MS_BITS: u32 = 44;
 const SEQUENCE_BITS: u32 = 36;
 
 fn element_id(group: u128, section: u128, rest: u128, rank: u8) -> ElementId {
-    let at = group << GROUP_SHIFT | section << SECTION_SHIFT | rest << RANK_BITS | u128::from(rank);
-    ElementId { kind: KIND, raw: at }
+    let raw = group << GROUP_SHIFT | section << SECTION_SHIFT | rest << RANK_BITS | u128::from(rank);
+    ElementId { kind: KIND, raw }
 }
 
 /// The upper `bits` of the hash of `name`.
@@ -74,11 +74,11 @@ impl Reader<'_> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Head {
     /// The ID of the last entry added.
-    pub(super) last: Id,
+    pub(super) last_id: Id,
     /// The highest ID deleted explicitly, as opposed to trimmed.
-    pub(super) deleted: Id,
+    pub(super) max_deleted_id: Id,
     /// The number of entries added.
-    pub(super) added: u64,
+    pub(super) entries_added: u64,
 }
 
 impl Head {
@@ -92,7 +92,8 @@ impl Head {
         let heads = key.iter(KIND, 0).take_while(move |element| element.id <= end);
         heads.map(|element| {
             let mut reader = Reader(element.value());
-            let head = Head { last: reader.id(), deleted: reader.id(), added: reader.number() };
+            let head =
+                Head { last_id: reader.id(), max_deleted_id: reader.id(), entries_added: reader.number() };
             (u8::try_from(element.id.raw).unwrap_or(SHARED_RANK), head)
         })
     }
@@ -100,9 +101,9 @@ impl Head {
     /// The aggregate of all heads.
     pub(super) fn aggregate(key: &KeyWriteSet) -> Head {
         Head::all(key).fold(Head::default(), |all, (_, head)| Head {
-            last: all.last.max(head.last),
-            deleted: all.deleted.max(head.deleted),
-            added: all.added.wrapping_add(head.added),
+            last_id: all.last_id.max(head.last_id),
+            max_deleted_id: all.max_deleted_id.max(head.max_deleted_id),
+            entries_added: all.entries_added.wrapping_add(head.entries_added),
         })
     }
 
@@ -111,9 +112,9 @@ impl Head {
         let mut head = Head::all(key).find(|(other_rank, _)| *other_rank == rank).unwrap_or_default().1;
         update(&mut head);
         let mut value = Vec::with_capacity(size_of::<Head>());
-        put_id(&mut value, head.last);
-        put_id(&mut value, head.deleted);
-        varint::put(&mut value, head.added);
+        put_id(&mut value, head.last_id);
+        put_id(&mut value, head.max_deleted_id);
+        varint::put(&mut value, head.entries_added);
         key.put_by_id(Head::element_id(rank), b"", &value);
     }
 }
@@ -126,14 +127,14 @@ pub(super) struct Group {
     /// The start ID that a client has set. No entry up to it is delivered.
     pub(super) start: Id,
     /// The last ID delivered.
-    pub(super) last: Id,
+    pub(super) last_delivered_id: Id,
     /// The number of entries added up to `last_delivered_id` (`entries-read`), if known.
     pub(super) entries_read: Option<u64>,
     /// Each rank's last ID when the group last scanned it. If a head has advanced since, entries before
     /// `last_delivered_id` may still be new, because the other side of a partition added them.
-    seen: Vec<(u8, Id)>,
+    scanned_ids: Vec<(u8, Id)>,
     /// The entries in [gaps](super::gaps) that have been delivered.
-    pub(super) late: Vec<Id>,
+    pub(super) delivered_late_ids: Vec<Id>,
 }
 
 impl Group {
@@ -149,24 +150,34 @@ impl Group {
             name: name.to_vec(),
             number,
             start: Id::ZERO,
-            last: Id::ZERO,
+            last_delivered_id: Id::ZERO,
             entries_read: None,
-            seen: Vec::new(),
-            late: Vec::new(),
+            scanned_ids: Vec::new(),
+            delivered_late_ids: Vec::new(),
         }
     }
 
     fn decode(element: &Element) -> Group {
         let mut reader = Reader(element.value());
-        let (start, last, entries_read) = (reader.id(), reader.id(), reader.number().checked_sub(1));
-        let late = (0..reader.number()).map_while(|_| (!reader.0.is_empty()).then(|| reader.id())).collect();
-        let mut seen = Vec::new();
+        let (start, last_delivered_id, entries_read) =
+            (reader.id(), reader.id(), reader.number().checked_sub(1));
+        let delivered_late_ids =
+            (0..reader.number()).map_while(|_| (!reader.0.is_empty()).then(|| reader.id())).collect();
+        let mut scanned_ids = Vec::new();
         while !reader.0.is_empty() {
             let rank = u8::try_from(reader.number()).unwrap_or(SHARED_RANK);
-            seen.push((rank, reader.id()));
+            scanned_ids.push((rank, reader.id()));
         }
         let number = element.id.raw >> GROUP_SHIFT;
-        Group { name: element.name().to_vec(), number, start, last, entries_read, seen, late }
+        Group {
+            name: element.name().to_vec(),
+            number,
+            start,
+            last_delivered_id,
+            entries_read,
+            scanned_ids,
+            delivered_late_ids,
+        }
     }
 
     pub(super) fn find(key: &KeyWriteSet, name: &[u8]) -> Option<Group> {
@@ -194,14 +205,14 @@ impl Group {
     pub(super) fn write(&self, key: &mut KeyWriteSet) {
         let mut value = Vec::new();
         put_id(&mut value, self.start);
-        put_id(&mut value, self.last);
+        put_id(&mut value, self.last_delivered_id);
         varint::put(
             &mut value,
             self.entries_read.and_then(|entries_read| entries_read.checked_add(1)).unwrap_or(0),
         );
-        varint::put(&mut value, self.late.len() as u64);
-        self.late.iter().for_each(|id| put_id(&mut value, *id));
-        for (rank, id) in &self.seen {
+        varint::put(&mut value, self.delivered_late_ids.len() as u64);
+        self.delivered_late_ids.iter().for_each(|id| put_id(&mut value, *id));
+        for (rank, id) in &self.scanned_ids {
             varint::put(&mut value, (*rank).into());
             put_id(&mut value, *id);
         }
@@ -220,25 +231,29 @@ impl Group {
 
     /// Positions the group so that exactly the entries after `start` are delivered.
     pub(super) fn set_start(&mut self, key: &KeyWriteSet, start: Id) {
-        (self.start, self.last) = (start, start);
-        self.late.clear();
+        (self.start, self.last_delivered_id) = (start, start);
+        self.delivered_late_ids.clear();
         self.mark_all_scanned(key);
     }
 
     /// Records the current last ID of every rank as scanned.
     fn mark_all_scanned(&mut self, key: &KeyWriteSet) {
-        self.seen = Head::all(key).map(|(rank, head)| (rank, head.last)).collect();
+        self.scanned_ids = Head::all(key).map(|(rank, head)| (rank, head.last_id)).collect();
     }
 
     /// For each rank, the ID after which its entries are new to the group.
     pub(super) fn cursors(&self, key: &KeyWriteSet) -> Vec<(u8, Id)> {
         let cursor = |(rank, head): (u8, Head)| {
-            let seen = self
-                .seen
+            let scanned_id = self
+                .scanned_ids
                 .iter()
                 .find(|(other_rank, _)| *other_rank == rank)
-                .map_or(Id::ZERO, |(_, seen)| *seen);
-            let delivered_up_to = if seen == head.last { self.last } else { self.last.min(seen) };
+                .map_or(Id::ZERO, |(_, scanned_id)| *scanned_id);
+            let delivered_up_to = if scanned_id == head.last_id {
+                self.last_delivered_id
+            } else {
+                self.last_delivered_id.min(scanned_id)
+            };
             (rank, delivered_up_to.max(self.start))
         };
         Head::all(key).map(cursor).collect()
@@ -247,14 +262,14 @@ impl Group {
     /// Records that the entries after `cursors` have been delivered up to `end`. `has_more` is whether
     /// further entries may follow.
     pub(super) fn advance(&mut self, key: &KeyWriteSet, cursors: &[(u8, Id)], end: Id, has_more: bool) {
-        if has_more && end < self.last {
+        if has_more && end < self.last_delivered_id {
             // More entries arrived late than this read requested.
-            let late = cursors.iter().filter(|(_, cursor)| *cursor < self.last);
-            let late: Vec<(u8, Id)> = late.map(|(rank, cursor)| (*rank, end.max(*cursor))).collect();
-            self.seen.retain(|(rank, _)| late.iter().all(|(other_rank, _)| other_rank != rank));
-            self.seen.extend(late);
+            let lagging = cursors.iter().filter(|(_, cursor)| *cursor < self.last_delivered_id);
+            let lagging: Vec<(u8, Id)> = lagging.map(|(rank, cursor)| (*rank, end.max(*cursor))).collect();
+            self.scanned_ids.retain(|(rank, _)| lagging.iter().all(|(other_rank, _)| other_rank != rank));
+            self.scanned_ids.extend(lagging);
         } else {
-            self.last = self.last.max(end);
+            self.last_delivered_id = self.last_delivered_id.max(end);
             self.mark_all_scanned(key);
         }
     }
@@ -319,7 +334,7 @@ pub(super) struct Pending {
     /// The last delivery time, as a Unix time in milliseconds.
     pub(super) delivered_ms: u64,
     /// The number of deliveries.
-    pub(super) count: u64,
+    pub(super) delivery_count: u64,
     pub(super) consumer: Vec<u8>,
 }
 
@@ -328,14 +343,14 @@ impl Pending {
         let id = match element.name().first_chunk() {
             Some(id) => Id(u128::from_be_bytes(*id)),
             None => {
-                let at = element.id.raw >> RANK_BITS;
-                let low = |bits: u32, at: u128| u64::try_from(at & ((1 << bits) - 1)).unwrap_or_default();
-                Id::new(low(MS_BITS, at >> SEQUENCE_BITS), low(SEQUENCE_BITS, at))
+                let raw = element.id.raw >> RANK_BITS;
+                let low = |bits: u32, raw: u128| u64::try_from(raw & ((1 << bits) - 1)).unwrap_or_default();
+                Id::new(low(MS_BITS, raw >> SEQUENCE_BITS), low(SEQUENCE_BITS, raw))
             }
         };
         let mut reader = Reader(element.value());
-        let (delivered_ms, count) = (reader.number(), reader.number());
-        Pending { id, element_id: element.id, delivered_ms, count, consumer: reader.0.to_vec() }
+        let (delivered_ms, delivery_count) = (reader.number(), reader.number());
+        Pending { id, element_id: element.id, delivered_ms, delivery_count, consumer: reader.0.to_vec() }
     }
 
     /// Milliseconds since the last delivery.
@@ -346,7 +361,7 @@ impl Pending {
     pub(super) fn write(&self, key: &mut KeyWriteSet) {
         let mut value = Vec::new();
         varint::put(&mut value, self.delivered_ms);
-        varint::put(&mut value, self.count);
+        varint::put(&mut value, self.delivery_count);
         value.extend_from_slice(&self.consumer);
         let name = self.id.0.to_be_bytes();
         let is_hashed = self.element_id.raw >> SECTION_SHIFT & 3 == PENDING_HASHED;
@@ -368,7 +383,7 @@ impl Group {
     /// Creates the pending entry for the first delivery of `id`, to `consumer`, at the current time.
     pub(super) fn new_pending(&self, key: &KeyWriteSet, id: Id, consumer: &[u8]) -> Pending {
         let element_id = self.pending_element_id(id, key.primary_rank());
-        Pending { id, element_id, delivered_ms: key.now().0, count: 1, consumer: consumer.to_vec() }
+        Pending { id, element_id, delivered_ms: key.now().0, delivery_count: 1, consumer: consumer.to_vec() }
     }
 
     pub(super) fn pending(&self, key: &KeyWriteSet, id: Id) -> Option<Pending> {
@@ -394,12 +409,12 @@ impl Group {
         start: Id,
     ) -> Box<dyn Iterator<Item = Pending> + 'a> {
         let is_in_group = |group: u128| move |element: &&Element| element.id.raw >> GROUP_SHIFT == group;
-        let of_section = |first: ElementId| {
+        let pending_from = |first: ElementId| {
             key.iter(KIND, key.rank_of(first)).take_while(is_in_group(self.number)).map(Pending::decode)
         };
-        let mut hashed = of_section(element_id(self.number, PENDING_HASHED, 0, 0)).peekable();
+        let mut hashed = pending_from(element_id(self.number, PENDING_HASHED, 0, 0)).peekable();
         if hashed.peek().is_some() {
-            let mut all: Vec<Pending> = of_section(element_id(self.number, PENDING, 0, 0)).collect();
+            let mut all: Vec<Pending> = pending_from(element_id(self.number, PENDING, 0, 0)).collect();
             all.retain(|pending| pending.id >= start);
             all.sort_by_key(|pending| pending.id);
             all.dedup_by_key(|pending| pending.id);
@@ -411,19 +426,18 @@ impl Group {
         } else {
             self.pending_element_id(Id::new(ms, sequence.min((1 << SEQUENCE_BITS) - 1)), 0)
         };
-        let mut last = None;
-        Box::new(
-            of_section(first)
-                .filter(move |pending| pending.id >= start && last.replace(pending.id) != Some(pending.id)),
-        )
+        let mut previous_id = None;
+        Box::new(pending_from(first).filter(move |pending| {
+            pending.id >= start && previous_id.replace(pending.id) != Some(pending.id)
+        }))
     }
 }
 
 /// The total number of consumers in all groups.
 pub(super) fn consumer_count(elements: &Elements) -> usize {
     let is_consumer = |element: &&Element| {
-        let at = element.id.raw;
-        at >> SECTION_SHIFT & 3 == CONSUMERS && at >> GROUP_SHIFT != 0
+        let raw = element.id.raw;
+        raw >> SECTION_SHIFT & 3 == CONSUMERS && raw >> GROUP_SHIFT != 0
     };
     elements.iter(KIND, 0).filter(is_consumer).count()
 }

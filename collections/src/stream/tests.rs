@@ -290,7 +290,7 @@ fn sorted<'a>(ids: impl Iterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
 #[test]
 fn a_stream_that_has_run_for_a_year_has_few_more_rows_than_entries() {
     const STEPS: u64 = 365 * 24 * 6;
-    for (add, is_deleted, has_stuck) in [
+    for (add, is_deleted, has_stuck_entry) in [
         ("xadd maxlen 10 * a b", false, true),
         ("xadd maxlen ~ 10 * a b", false, false),
         ("xadd * a b", true, false),
@@ -303,7 +303,7 @@ fn a_stream_that_has_run_for_a_year_has_few_more_rows_than_entries() {
             side.run(clock, add);
             for id in ids(&side.run(clock + 1, "xreadgroup s g c 0 ack >").0) {
                 // The first entry stays pending forever.
-                if has_stuck && clock == 1_200_000 {
+                if has_stuck_entry && clock == 1_200_000 {
                     continue;
                 }
                 let id = String::from_utf8(id).unwrap();
@@ -315,6 +315,6 @@ fn a_stream_that_has_run_for_a_year_has_few_more_rows_than_entries() {
             rows_max = rows_max.max(side.elements.rows().count());
         }
         let bound = if add.contains('~') { 350 } else { 200 };
-        assert!(rows_max <= bound, "{add} {is_deleted} {has_stuck}: {rows_max} rows");
+        assert!(rows_max <= bound, "{add} {is_deleted} {has_stuck_entry}: {rows_max} rows");
     }
 }

@@ -154,6 +154,8 @@ pub(super) fn node_count(key: &KeyWriteSet) -> usize {
     if length == 0 {
         0
     } else {
-        1 + length.saturating_sub(first_node_len(Head::aggregate(key).added, length)).div_ceil(NODE_ENTRIES)
+        1 + length
+            .saturating_sub(first_node_len(Head::aggregate(key).entries_added, length))
+            .div_ceil(NODE_ENTRIES)
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct Overlay {
     /// A lower bound on the number of `base` elements removed from each end.
     removed_from_end: BTreeMap<(ElementKind, End), usize>,
     /// The outermost element ID (its upper half) at each end of a list, cached for pushes.
-    outer_position: BTreeMap<End, Option<u64>>,
+    outermost_position: BTreeMap<End, Option<u64>>,
     merged: OnceCell<Elements>,
     /// The state of a list's left and right sides (below and above [`LIST_MIDDLE`]), cached for computing
     /// trim watermarks. No changes may follow once it is set.
@@ -37,7 +37,7 @@ impl Overlay {
             len_delta: [0; ElementKind::COUNT],
             has_puts: false,
             removed_from_end: BTreeMap::new(),
-            outer_position: BTreeMap::new(),
+            outermost_position: BTreeMap::new(),
             merged: OnceCell::new(),
             sides: [OnceCell::new(), OnceCell::new()],
         }
@@ -72,10 +72,13 @@ impl Overlay {
             *len_delta += isize::from(element.is_some()) - isize::from(existed);
         }
         self.has_puts |= element.is_some();
-        for (end, outer_position) in self.outer_position.iter_mut().filter(|_| id.kind == ElementKind::List) {
+        for (end, outermost_position) in
+            self.outermost_position.iter_mut().filter(|_| id.kind == ElementKind::List)
+        {
             let high = id.halves().0;
-            *outer_position =
-                Some(outer_position.map_or(high, |outer_position| end.farther(outer_position, high)));
+            *outermost_position = Some(
+                outermost_position.map_or(high, |outermost_position| end.farther(outermost_position, high)),
+            );
         }
         if let Some(merged) = self.merged.get_mut() {
             merged.overwrite(id, UNCOMMITTED, element.as_ref());
@@ -126,13 +129,13 @@ impl Overlay {
     }
 
     /// A cached [`Elements::outermost_position`].
-    pub(super) fn outer_position(&mut self, end: End, actor: u64) -> Option<u64> {
-        if let Some(outer_position) = self.outer_position.get(&end) {
-            return *outer_position;
+    pub(super) fn outermost_position(&mut self, end: End, actor: u64) -> Option<u64> {
+        if let Some(outermost_position) = self.outermost_position.get(&end) {
+            return *outermost_position;
         }
-        let outer_position = self.all().outermost_position(end == End::Right, actor);
-        self.outer_position.insert(end, outer_position);
-        outer_position
+        let outermost_position = self.all().outermost_position(end == End::Right, actor);
+        self.outermost_position.insert(end, outermost_position);
+        outermost_position
     }
 
     /// The `base` element of `kind` at `index`, unless it has been removed. Always `None` unless

@@ -14,12 +14,12 @@ fn request(bytes: &[u8]) -> (Vec<Vec<u8>>, usize) {
     }
 }
 
-fn result(bytes: &[u8]) -> Result<Parsed, ProtocolError> {
+fn parse(bytes: &[u8]) -> Result<Parsed, ProtocolError> {
     Parser::new().parse(bytes, &Limits::DEFAULT)
 }
 
 fn error(bytes: &[u8]) -> String {
-    result(bytes).expect_err("the input should be rejected").to_string()
+    parse(bytes).expect_err("the input should be rejected").to_string()
 }
 
 #[test]
@@ -45,16 +45,16 @@ fn long_binary_arguments_are_parsed_unchanged() {
 fn inline_commands_end_at_a_line_feed_with_or_without_carriage_return() {
     assert_eq!(request(b"PING\r\nX"), (vec![b"PING".to_vec()], 6));
     assert_eq!(request(b"SET k \"a b\"\n"), (vec![b"SET".to_vec(), b"k".to_vec(), b"a b".to_vec()], 12));
-    assert_eq!(result(b"PING"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
+    assert_eq!(parse(b"PING"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
 }
 
 #[test]
 fn blank_lines_and_empty_arrays_are_empty_requests() {
-    assert_eq!(result(b"\r\n"), Ok(Parsed::Empty { consumed: 2 }));
-    assert_eq!(result(b"  \n"), Ok(Parsed::Empty { consumed: 3 }));
-    assert_eq!(result(b"*0\r\n"), Ok(Parsed::Empty { consumed: 4 }));
-    assert_eq!(result(b"*-1\r\n"), Ok(Parsed::Empty { consumed: 5 }));
-    assert_eq!(result(b""), Ok(Parsed::Incomplete { missing_bytes: 1 }));
+    assert_eq!(parse(b"\r\n"), Ok(Parsed::Empty { consumed: 2 }));
+    assert_eq!(parse(b"  \n"), Ok(Parsed::Empty { consumed: 3 }));
+    assert_eq!(parse(b"*0\r\n"), Ok(Parsed::Empty { consumed: 4 }));
+    assert_eq!(parse(b"*-1\r\n"), Ok(Parsed::Empty { consumed: 5 }));
+    assert_eq!(parse(b""), Ok(Parsed::Incomplete { missing_bytes: 1 }));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn an_incomplete_argument_reports_the_missing_bytes() {
     let header = b"*2\r\n$3\r\nGET\r\n$67108864\r\nab";
     assert_eq!(parser.parse(header, &Limits::DEFAULT), Ok(Parsed::Incomplete { missing_bytes: 67_108_864 }));
     assert!(parser.stage != Stage::Start);
-    assert_eq!(result(b"*2\r\n$3\r\nGE"), Ok(Parsed::Incomplete { missing_bytes: 3 }));
+    assert_eq!(parse(b"*2\r\n$3\r\nGE"), Ok(Parsed::Incomplete { missing_bytes: 3 }));
 }
 
 /// Parses `first`, overwrites it with `junk`, appends `rest`, and returns the result of parsing again.
@@ -127,7 +127,7 @@ fn error_messages_match_redis() {
 #[test]
 fn an_http_request_is_detected_before_its_body_is_read() {
     for line in ["POST / HTTP/1.1\r\n", "Host: localhost:6379\r\n", "FLUSHALL / HTTP/1.1\r\n"] {
-        assert_eq!(result(line.as_bytes()), Err(ProtocolError::Http), "{line}");
+        assert_eq!(parse(line.as_bytes()), Err(ProtocolError::Http), "{line}");
     }
     // In a RESP array, which a web page cannot send, the same strings are ordinary data.
     assert_eq!(request(b"*2\r\n$4\r\nECHO\r\n$4\r\nPOST\r\n").1, 24);
@@ -139,7 +139,7 @@ fn unterminated_lines_are_rejected_at_64_kib() {
     assert_eq!(error(&endless(b"*")), "ERR Protocol error: too big mbulk count string");
     assert_eq!(error(&endless(b"*1\r\n$")), "ERR Protocol error: too big bulk count string");
     assert_eq!(error(&endless(b"x")), "ERR Protocol error: too big inline request");
-    assert_eq!(result(&vec![b'x'; 64 << 10]), Ok(Parsed::Incomplete { missing_bytes: 1 }));
+    assert_eq!(parse(&vec![b'x'; 64 << 10]), Ok(Parsed::Incomplete { missing_bytes: 1 }));
 }
 
 #[test]

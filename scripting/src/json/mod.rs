@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use mlua::{Lua, Table, Value};
 
-use crate::native::{Arguments, NativeError, lossy, register};
+use crate::native::{Arguments, NativeError, lossy_string, register};
 
 /// Maximum nesting depth, regardless of the settings. Redis is limited by Lua's stack instead.
 const DEPTH_MAX: i64 = 2000;
@@ -194,7 +194,9 @@ fn boolean_setting(args: &Arguments<'_>, position: usize, setting: &mut bool) ->
 fn option(args: &Arguments<'_>, position: usize, options: &[&str]) -> Result<usize, NativeError> {
     let text = args.text(position)?;
     let found = options.iter().position(|option| option.as_bytes() == &*text.as_bytes());
-    found.ok_or_else(|| args.bad_argument(position, &format!("invalid option '{}'", lossy(&text.as_bytes()))))
+    found.ok_or_else(|| {
+        args.bad_argument(position, &format!("invalid option '{}'", lossy_string(&text.as_bytes())))
+    })
 }
 
 fn encode_invalid(args: &Arguments<'_>, settings: &mut Settings) -> Result<Vec<Value>, NativeError> {

@@ -18,7 +18,7 @@ pub(super) fn read(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value,
     if text.len() >= 2 && text.iter().take(2).any(|byte| *byte == 0) {
         return Err(NativeError::new("JSON parser does not support UTF-16 or UTF-32"));
     }
-    let mut reader = Reader { lua, text, at: 0, settings, depth: 0, work: Work::new() };
+    let mut reader = Reader { lua, text, offset: 0, settings, depth: 0, work: Work::new() };
     let first = reader.next();
     let value = reader.value(first)?;
     match reader.next() {
@@ -45,7 +45,7 @@ enum Token {
 /// A token and its start offset.
 type PositionedToken = (Token, usize);
 
-fn unexpected(expected: &str, (token, at): &PositionedToken) -> NativeError {
+fn unexpected(expected: &str, (token, offset): &PositionedToken) -> NativeError {
     let found = match token {
         Token::ObjectBegin => "T_OBJ_BEGIN",
         Token::ObjectEnd => "T_OBJ_END",
@@ -60,51 +60,51 @@ fn unexpected(expected: &str, (token, at): &PositionedToken) -> NativeError {
         Token::End => "T_END",
         Token::Invalid(message) => message,
     };
-    NativeError::new(format!("Expected {expected} but found {found} at character {}", at + 1))
+    NativeError::new(format!("Expected {expected} but found {found} at character {}", offset + 1))
 }
 
 struct Reader<'a> {
     lua: &'a Lua,
     text: &'a [u8],
-    at: usize,
+    offset: usize,
     settings: &'a Settings,
     depth: i64,
     work: Work,
 }
 
 impl<'a> Reader<'a> {
-    fn byte(&self, at: usize) -> u8 {
-        self.text.get(at).copied().unwrap_or(0)
+    fn byte(&self, offset: usize) -> u8 {
+        self.text.get(offset).copied().unwrap_or(0)
     }
 
     fn rest(&self) -> &'a [u8] {
-        self.text.get(self.at..).unwrap_or_default()
+        self.text.get(self.offset..).unwrap_or_default()
     }
 
     fn next(&mut self) -> PositionedToken {
-        while matches!(self.byte(self.at), b' ' | b'\t' | b'\n' | b'\r') {
+        while matches!(self.byte(self.offset), b' ' | b'\t' | b'\n' | b'\r') {
             self.work.charge(1);
-            self.at += 1;
+            self.offset += 1;
         }
-        let at = self.at;
-        let single = match self.byte(at) {
+        let offset = self.offset;
+        let punctuation = match self.byte(offset) {
             b'{' => Token::ObjectBegin,
             b'}' => Token::ObjectEnd,
             b'[' => Token::ArrayBegin,
             b']' => Token::ArrayEnd,
             b',' => Token::Comma,
             b':' => Token::Colon,
-            0 => return (Token::End, at),
+            0 => return (Token::End, offset),
             // An error inside a string is reported at its own offset, not at the start of the string.
             b'"' => {
                 return self
                     .string_token()
-                    .map_or_else(|message| (Token::Invalid(message), self.at), |text| (text, at));
+                    .map_or_else(|message| (Token::Invalid(message), self.offset), |text| (text, offset));
             }
-            _ => return (self.literal(), at),
+            _ => return (self.literal(), offset),
         };
-        self.at += 1;
-        (single, at)
+        self.offset += 1;
+        (punctuation, offset)
     }
 
     fn literal(&mut self) -> Token {
@@ -112,11 +112,11 @@ impl<'a> Reader<'a> {
             [(&b"true"[..], Token::Boolean(true)), (b"false", Token::Boolean(false)), (b"null", Token::Null)]
         {
             if self.rest().starts_with(literal) {
-                self.at += literal.len();
+                self.offset += literal.len();
                 return token;
             }
         }
-        let is_plain = matches!(self.byte(self.at), b'-' | b'0'..=b'9');
+        let is_plain = matches!(self.byte(self.offset), b'-' | b'0'..=b'9');
         let is_invalid = self.is_invalid_number();
         if !(is_plain || is_invalid && self.settings.decodes_invalid) {
             return Token::Invalid("invalid token");
@@ -127,7 +127,7 @@ impl<'a> Reader<'a> {
         match number::read(self.rest().get(..NUMBER_BYTES_MAX).unwrap_or(self.rest())) {
             Some((number, length)) => {
                 self.work.charge(length);
-                self.at += length;
+                self.offset += length;
                 Token::Number(number)
             }
             None => Token::Invalid("invalid number"),
@@ -151,7 +151,7 @@ impl<'a> Reader<'a> {
 
     fn string_token(&mut self) -> Result<Token, &'static str> {
         let mut text = Buffer::default();
-        self.at += 1;
+        self.offset += 1;
         loop {
             // Copy a run of unescaped bytes at once.
             let plain = self
@@ -159,17 +159,17 @@ impl<'a> Reader<'a> {
                 .prefix_len(self.rest(), |byte| !matches!(byte, b'"' | b'\\' | 0))
                 .or(Err(STOPPED))?;
             text.extend(self.rest().get(..plain).unwrap_or_default()).or(Err(STOPPED))?;
-            self.at += plain;
-            match self.byte(self.at) {
+            self.offset += plain;
+            match self.byte(self.offset) {
                 b'"' => {
-                    self.at += 1;
+                    self.offset += 1;
                     return Ok(Token::String(text));
                 }
                 0 => return Err("unexpected end of string"),
                 _ => {}
             }
             self.work.charge(10);
-            let unescaped = match self.byte(self.at + 1) {
+            let unescaped = match self.byte(self.offset + 1) {
                 same @ (b'"' | b'\\' | b'/') => same,
                 b'b' => 0x08,
                 b't' => b'\t',
@@ -179,31 +179,31 @@ impl<'a> Reader<'a> {
                 b'u' => {
                     let (character, length) = self.unicode().ok_or("invalid unicode escape code")?;
                     text.extend(&character).or(Err(STOPPED))?;
-                    self.at += length;
+                    self.offset += length;
                     continue;
                 }
                 _ => return Err("invalid escape code"),
             };
             text.push(unescaped).or(Err(STOPPED))?;
-            self.at += 2;
+            self.offset += 2;
         }
     }
 
     /// Decodes the `\uXXXX` escape or surrogate pair at the current offset. Returns the character in UTF-8,
     /// and the length of the escape.
     fn unicode(&self) -> Option<(Vec<u8>, usize)> {
-        let unit = |at: usize| {
+        let unit = |offset: usize| {
             let digits = self
                 .text
-                .get(at + 2..at + 6)
-                .filter(|_| self.byte(at) == b'\\' && self.byte(at + 1) == b'u')?;
+                .get(offset + 2..offset + 6)
+                .filter(|_| self.byte(offset) == b'\\' && self.byte(offset + 1) == b'u')?;
             let digits = str::from_utf8(digits).ok().filter(|_| digits.iter().all(u8::is_ascii_hexdigit))?;
             u32::from_str_radix(digits, 16).ok()
         };
-        let first = unit(self.at)?;
+        let first = unit(self.offset)?;
         let (code, length) = match first {
             0xd800..0xdc00 => {
-                let second = unit(self.at + 6).filter(|second| (0xdc00..0xe000).contains(second))?;
+                let second = unit(self.offset + 6).filter(|second| (0xdc00..0xe000).contains(second))?;
                 (0x10000 + ((first & 0x3ff) << 10 | second & 0x3ff), 12)
             }
             other => (other, 6),
@@ -275,7 +275,7 @@ impl<'a> Reader<'a> {
         if self.depth > self.settings.decode_depth_max.min(DEPTH_MAX) {
             return Err(NativeError::new(format!(
                 "Found too many nested data structures ({}) at character {}",
-                self.depth, self.at
+                self.depth, self.offset
             )));
         }
         Ok(())

@@ -3,7 +3,7 @@
 use gyre_protocol::Reply;
 
 use crate::ACL_CHECK;
-use crate::testing::{error, eval, eval_with, interpreter, run, script, text};
+use crate::testing::{eval, eval_error, eval_string, eval_with, interpreter, run, script};
 
 #[test]
 fn command_arguments_are_formatted_as_in_redis() {
@@ -38,7 +38,7 @@ fn a_call_with_invalid_arguments_is_an_error() {
         ("redis.call({})", "ERR Lua redis lib command arguments must be strings or integers"),
         ("redis.call('get', nil)", "ERR Lua redis lib command arguments must be strings or integers"),
     ] {
-        assert_eq!(error(&format!("return {call}")), expected);
+        assert_eq!(eval_error(&format!("return {call}")), expected);
         let returned = eval(&format!("return {}", call.replace("call", "pcall")));
         assert_eq!(returned, Ok(Reply::error(expected)));
     }
@@ -156,10 +156,13 @@ fn acl_checks_are_delegated_to_the_caller() {
 
 #[test]
 fn helper_functions_behave_as_in_redis() {
-    assert_eq!(text("return redis.sha1hex('Pizza & Mandolino')"), "74822d82031af7493c20eefa13bd07ec4fada82f");
-    assert_eq!(text("return redis.REDIS_VERSION .. ' ' .. redis.REDIS_VERSION_NUM"), "7.4.0 459776");
-    assert_eq!(text("return tostring(server == redis and redis.replicate_commands())"), "true");
-    assert_eq!(text("return tostring(redis.breakpoint())"), "false");
+    assert_eq!(
+        eval_string("return redis.sha1hex('Pizza & Mandolino')"),
+        "74822d82031af7493c20eefa13bd07ec4fada82f"
+    );
+    assert_eq!(eval_string("return redis.REDIS_VERSION .. ' ' .. redis.REDIS_VERSION_NUM"), "7.4.0 459776");
+    assert_eq!(eval_string("return tostring(server == redis and redis.replicate_commands())"), "true");
+    assert_eq!(eval_string("return tostring(redis.breakpoint())"), "false");
     assert_eq!(eval("redis.set_repl(redis.REPL_ALL) redis.debug('x')"), Ok(Reply::Null));
     for (call, expected) in [
         ("redis.setresp(4)", "ERR RESP version must be 2 or 3."),
@@ -173,7 +176,7 @@ fn helper_functions_behave_as_in_redis() {
             "ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.",
         ),
     ] {
-        assert_eq!(error(&format!("return {call}")), expected);
+        assert_eq!(eval_error(&format!("return {call}")), expected);
     }
 }
 
@@ -188,10 +191,10 @@ fn raised_errors_include_their_source_location() {
             "ERR user_script:1: Script attempted to access nonexistent global variable 'nosuch'",
         ),
     ] {
-        assert_eq!(error(raised), expected);
+        assert_eq!(eval_error(raised), expected);
     }
     assert_eq!(
-        error("x x"),
+        eval_error("x x"),
         "ERR Error compiling script (new function): user_script:1: '=' expected near 'x'"
     );
 }

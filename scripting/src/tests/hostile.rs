@@ -3,7 +3,7 @@
 use gyre_protocol::Reply;
 use proptest::prelude::{prop_assert, proptest};
 
-use crate::testing::{error, eval, interpreter, run, script};
+use crate::testing::{eval, eval_error, interpreter, run, script};
 
 #[test]
 fn exhausting_the_stack_is_an_error() {
@@ -22,10 +22,10 @@ fn exhausting_the_stack_is_an_error() {
         "return ('x'):rep(1e5):find(('x?'):rep(1e5))",
         "return ('x'):rep(1e5):find(('(x'):rep(1e5))",
     ] {
-        assert!(!error(text).is_empty(), "{text}");
+        assert!(!eval_error(text).is_empty(), "{text}");
     }
     for nested in ["(", "{", "function() return ", "- ", "not ", "a.b[", "'x' .. "] {
-        assert!(error(&format!("return {}", nested.repeat(100_000))).contains("compiling"), "{nested}");
+        assert!(eval_error(&format!("return {}", nested.repeat(100_000))).contains("compiling"), "{nested}");
     }
 }
 
@@ -50,7 +50,7 @@ fn exhausting_the_memory_is_an_error_and_ends_the_interpreter() {
         "local s = ('x'):rep(1e8) return cjson.encode({s, s, s, s})",
         "local s = ('x'):rep(1e8) return cmsgpack.pack({s, s, s, s})",
     ] {
-        assert!(error(text).contains("not enough memory"), "{text}: {}", error(text));
+        assert!(eval_error(text).contains("not enough memory"), "{text}: {}", eval_error(text));
     }
     assert_eq!(eval("return #(''):rep(2^31 - 1)"), Ok(Reply::Integer(0)));
 }
@@ -77,7 +77,7 @@ fn deeply_nested_data_is_an_error() {
         "cmsgpack.unpack(('\\1'):rep(1e5))",
         "struct.unpack(('b'):rep(1e5), ('x'):rep(1e5))",
     ] {
-        assert!(!error(text).is_empty(), "{text}");
+        assert!(!eval_error(text).is_empty(), "{text}");
     }
 }
 

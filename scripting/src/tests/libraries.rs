@@ -5,7 +5,7 @@ use gyre_protocol::Reply;
 use mlua::Lua;
 use proptest::prelude::{Just, Strategy, any, prop_assert_eq, prop_oneof, proptest};
 
-use crate::testing::{error, eval, interpreter, run, script, text};
+use crate::testing::{eval, eval_error, eval_string, interpreter, run, script};
 use crate::{ScriptCall, ScriptCode, ScriptSource};
 
 #[test]
@@ -33,7 +33,7 @@ fn results_match_redis() {
             "3-1-4591751041",
         ),
     ] {
-        assert_eq!(text(&format!("return {value}")), expected, "{value}");
+        assert_eq!(eval_string(&format!("return {value}")), expected, "{value}");
     }
 }
 
@@ -58,7 +58,7 @@ fn errors_match_redis() {
         ("struct.size('s')", "bad argument #1 to 'size' (option 's' has no fixed size)"),
         ("bit.tobit('x')", "bad argument #1 to 'tobit' (number expected, got string)"),
     ] {
-        assert_eq!(error(&format!("return {call}")), format!("ERR user_script:1: {expected}"));
+        assert_eq!(eval_error(&format!("return {call}")), format!("ERR user_script:1: {expected}"));
     }
 }
 

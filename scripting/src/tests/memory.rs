@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gyre_protocol::{MemoryBudget, Reply};
 
-use crate::testing::{error, eval, run, script};
+use crate::testing::{eval, eval_error, run, script};
 use crate::{
     Interpreter, ScriptCall, ScriptCode, ScriptExecution, ScriptInput, ScriptOutput, ScriptSource, ScriptStep,
 };
@@ -28,7 +28,7 @@ fn run_within(budget: &Arc<MemoryBudget>, text: &str) -> ScriptOutput {
     })
 }
 
-fn until_call(mut running: ScriptExecution) -> ScriptExecution {
+fn run_until_command(mut running: ScriptExecution) -> ScriptExecution {
     while matches!(running.resume(ScriptInput::Continue), ScriptStep::Pause) {}
     running
 }
@@ -72,7 +72,7 @@ fn every_allocation_of_a_script_counts_against_the_budget() {
 
 #[test]
 fn one_script_cannot_take_all_of_a_large_budget() {
-    let message = error(&format!("{LARGE} redis.call('echo', unpack(t))"));
+    let message = eval_error(&format!("{LARGE} redis.call('echo', unpack(t))"));
     assert!(
         message.starts_with("ERR not enough memory: the buffers") && message.contains("256 MiB"),
         "{message}"
@@ -95,15 +95,15 @@ fn running_scripts_share_the_budget_and_a_small_one_needs_none_of_it() {
     let large_script =
         "local t = {} for i = 1, 20 do t[i] = ('x'):rep(2^19) .. i end redis.call('wait') return #t";
     // This interpreter's garbage alone exceeds the memory that is exempt from the budget.
-    let used = run_within(&budget, "return #('x'):rep(2^21)").interpreter.unwrap();
-    let first = until_call(interpreter_with(&budget).begin(script(large_script)));
+    let used_interpreter = run_within(&budget, "return #('x'):rep(2^21)").interpreter.unwrap();
+    let first = run_until_command(interpreter_with(&budget).begin(script(large_script)));
     assert!(budget.used_bytes() > 9 * MIB);
     assert_eq!(run_within(&budget, large_script).result, Err(EXHAUSTED.to_string()));
 
     let mut rest = budget.reservation();
     while rest.grow(1024).is_ok() {}
     let small = "local t = {} for i = 1, 1e4 do t[i % 100] = cjson.encode({i}) end return redis.call('get')";
-    for interpreter in [used, interpreter_with(&budget)] {
+    for interpreter in [used_interpreter, interpreter_with(&budget)] {
         assert_eq!(run(interpreter, script(small), |_| Reply::Integer(1)).result, Ok(Reply::Integer(1)));
     }
     drop((first, rest));
@@ -118,7 +118,7 @@ fn an_idle_interpreter_keeps_neither_arguments_nor_garbage() {
     let idle = run(interpreter_with(&budget), call, |_| Reply::Null).interpreter.unwrap();
     assert_eq!(budget.used_bytes(), 0);
     // A running script reserves the whole heap, so this measures what the interpreter has retained.
-    let _running = until_call(idle.begin(script("redis.call('wait')")));
+    let _running = run_until_command(idle.begin(script("redis.call('wait')")));
     assert!(budget.used_bytes() < MIB, "{}", budget.used_bytes());
 }
 
@@ -139,8 +139,10 @@ fn logs_and_messages_are_bounded() {
             run_within(&MemoryBudget::new(64 * MIB), &format!("local s = ('x'):rep(2^21) {text}")).result;
         assert!((MIB..MIB + 200).contains(&message.unwrap_err().len()), "{text}");
     }
-    assert!(error("return {ok = ('x'):rep(2^21)}").contains("return a string instead"));
-    assert!(error(&format!("#!lua {}\nreturn 1", "flags= ".repeat(MIB))).contains("Invalid script shebang"));
+    assert!(eval_error("return {ok = ('x'):rep(2^21)}").contains("return a string instead"));
+    assert!(
+        eval_error(&format!("#!lua {}\nreturn 1", "flags= ".repeat(MIB))).contains("Invalid script shebang")
+    );
 }
 
 #[test]
@@ -171,9 +173,11 @@ fn ten_thousand_values_do_not_reach_the_registry() {
         "local function spread(n, f, ...) if n == 0 then return f(...) end return spread(n - 1, f, {} ...) end",
         "1, ".repeat(100)
     );
-    assert!(error(&format!("{spread} return spread(101, cmsgpack.pack)")).ends_with("(too many arguments)"));
     assert!(
-        error(&format!("{spread} return spread(100, function(...) return 1, ... end)"))
+        eval_error(&format!("{spread} return spread(101, cmsgpack.pack)")).ends_with("(too many arguments)")
+    );
+    assert!(
+        eval_error(&format!("{spread} return spread(100, function(...) return 1, ... end)"))
             .ends_with("(too many results)")
     );
 }

@@ -2,7 +2,7 @@
 
 use gyre_protocol::Reply;
 
-use crate::testing::{error, eval, interpreter, run, script, text};
+use crate::testing::{eval, eval_error, eval_string, interpreter, run, script};
 
 #[test]
 fn globals_and_libraries_are_read_only() {
@@ -28,7 +28,11 @@ fn globals_and_libraries_are_read_only() {
         "rawset(getmetatable(''), '__add', 1)",
         "setmetatable(getmetatable(''), {})",
     ] {
-        assert!(error(change).ends_with("Attempt to modify a readonly table"), "{change}: {}", error(change));
+        assert!(
+            eval_error(change).ends_with("Attempt to modify a readonly table"),
+            "{change}: {}",
+            eval_error(change)
+        );
     }
 }
 
@@ -70,13 +74,13 @@ fn only_the_globals_that_redis_provides_exist() {
         table.sort(names)
         return table.concat(names, ' ')";
     assert_eq!(
-        text(names),
+        eval_string(names),
         "ARGV KEYS _G _VERSION assert bit cjson cmsgpack collectgarbage coroutine error gcinfo getmetatable ipairs load \
          loadstring math next os pairs pcall rawequal rawget rawset redis select server setmetatable string struct table \
          tonumber tostring type unpack xpcall"
     );
     assert_eq!(
-        text("local n = {} for name in pairs(os) do n[#n + 1] = name end return table.concat(n)"),
+        eval_string("local n = {} for name in pairs(os) do n[#n + 1] = name end return table.concat(n)"),
         "clock"
     );
 }
@@ -84,14 +88,14 @@ fn only_the_globals_that_redis_provides_exist() {
 #[test]
 fn bytecode_is_rejected() {
     assert_eq!(
-        text("return select(2, loadstring(string.dump(function() end)))"),
+        eval_string("return select(2, loadstring(string.dump(function() end)))"),
         "attempt to load a binary chunk"
     );
     let by_pieces = "
         local code, sent = string.dump(function() end), false
         return select(2, load(function() if not sent then sent = true return code end end))";
-    assert_eq!(text(by_pieces), "attempt to load a binary chunk");
-    assert!(error("\u{1b}Lua").contains("attempt to load a binary chunk"));
+    assert_eq!(eval_string(by_pieces), "attempt to load a binary chunk");
+    assert!(eval_error("\u{1b}Lua").contains("attempt to load a binary chunk"));
 }
 
 #[test]
@@ -99,7 +103,7 @@ fn chunk_names_outlive_the_parser() {
     // CVE-2025-49844: the collector frees the chunk name while the parser still uses it. Gyre ignores the
     // name that a script passes, and uses a fixed one.
     assert_eq!(
-        text("return select(2, loadstring('error', 'a name'))"),
+        eval_string("return select(2, loadstring('error', 'a name'))"),
         "user_script:1: '=' expected near '<eof>'"
     );
     let text = "
@@ -125,7 +129,7 @@ fn unpack_checks_its_range() {
         "1, 1/0",
         "-1/0, 5",
     ] {
-        let message = error(&format!("return unpack({{}}, {range})"));
+        let message = eval_error(&format!("return unpack({{}}, {range})"));
         assert_eq!(message, "ERR user_script:1: too many results to unpack", "{range}");
     }
     // The default end of the range is the table's length. These keys lead Lua's binary search to nearly 2^31.
@@ -143,9 +147,9 @@ fn unpack_checks_its_range() {
          local t = grow(42) assert(#t == 2^31 - 2^18 - 1) return unpack(t, -2^18 - 7000)",
         "1, ".repeat(195)
     );
-    assert_eq!(error(&sparse), "ERR user_script:3: too many results to unpack");
+    assert_eq!(eval_error(&sparse), "ERR user_script:3: too many results to unpack");
     assert_eq!(
-        text("return table.concat({unpack({'a', 'b', 'c'}, 2)}) .. select('#', unpack({}, 1, 7000))"),
+        eval_string("return table.concat({unpack({'a', 'b', 'c'}, 2)}) .. select('#', unpack({}, 1, 7000))"),
         "bc7000"
     );
 }
@@ -154,12 +158,12 @@ fn unpack_checks_its_range() {
 fn a_script_larger_than_16_mib_is_rejected() {
     // CVE-2025-46819: the lexer counts in 32 bits.
     let long = format!("return '{}'", "x".repeat(16 << 20));
-    assert!(error(&long).ends_with("script too large"));
-    assert_eq!(text("return select(2, loadstring(('x'):rep(2^24 + 1)))"), "script too large");
+    assert!(eval_error(&long).ends_with("script too large"));
+    assert_eq!(eval_string("return select(2, loadstring(('x'):rep(2^24 + 1)))"), "script too large");
     assert_eq!(
-        text("local s = (' '):rep(2^20) return select(2, load(function() return s end))"),
+        eval_string("local s = (' '):rep(2^20) return select(2, load(function() return s end))"),
         "script too large"
     );
     let brackets = format!("return [{}[ x", "=".repeat(1 << 20));
-    assert!(error(&brackets).contains("unfinished long string"), "{}", &error(&brackets)[..100]);
+    assert!(eval_error(&brackets).contains("unfinished long string"), "{}", &eval_error(&brackets)[..100]);
 }

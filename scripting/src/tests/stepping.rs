@@ -20,7 +20,7 @@ const CALL_SITES: &[&str] = &[
 ];
 
 #[test]
-fn a_script_waits_for_replies_wherever_it_calls() {
+fn a_script_can_call_commands_from_any_context() {
     let mut interpreter = interpreter();
     for call_site in CALL_SITES {
         let output = run(interpreter, script(call_site), |command| {
@@ -67,7 +67,7 @@ fn a_long_script_pauses_and_resumes() {
 }
 
 #[test]
-fn a_script_cannot_resist_being_stopped() {
+fn a_script_cannot_prevent_being_stopped() {
     let mut interpreter = interpreter();
     for text in [
         "while true do end",

@@ -100,7 +100,7 @@ fn expensive_single_operations_pause() {
 }
 
 #[test]
-fn a_single_call_that_runs_for_hours_is_stopped_wherever_it_is_made() {
+fn a_single_call_that_would_run_for_hours_can_be_stopped_in_any_context() {
     let calls = [
         "string.find(('('):rep(2^20), '%b()')",
         "string.find(('a'):rep(2^20), '[' .. ('b'):rep(2^20) .. ']')",

@@ -15,7 +15,7 @@ pub mod users;
 
 pub use authorize::{CommandOrigin, Denial, authorize};
 pub use selector::Denied;
-pub use user::{DEFAULT, User, UserId};
+pub use user::{DEFAULT_USER_NAME, User, UserId};
 pub use users::Users;
 
 /// Why a rule of `ACL SETUSER` is rejected.

@@ -17,8 +17,8 @@ use gyre_cluster::level::{Consistency, Level};
 use gyre_cluster::outcome::Outcome;
 use gyre_storage::{Hlc, KeyRef, Record};
 
-use super::users::{USERS, USERS_DB, Users, entries};
-use super::{DEFAULT, User};
+use super::users::{USERS_DB, USERS_KEY, Users, entries};
+use super::{DEFAULT_USER_NAME, User};
 use crate::client::rpc;
 use crate::client::shared::SharedState;
 use crate::error::StartupError;
@@ -68,7 +68,7 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
         return false;
     }
     let _exclusive = users.refreshing.lock().await;
-    let key = KeyRef::new(USERS_DB, USERS);
+    let key = KeyRef::new(USERS_DB, USERS_KEY);
     let read =
         worker.execute(|core, shell, now, tag| core.read(shell, now, tag, key, ReadMode::Record, LEVEL));
     let Outcome::Record(read) = read.await else { return false };
@@ -102,7 +102,7 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
 /// The union of an `earlier` copy and the record that was `read`. Tombstones older than `purged_before` are
 /// dropped if the replicas no longer have them, so that deleted users do not accumulate.
 fn merge(earlier: &Record, read: &Record, purged_before: Hlc) -> Record {
-    let (merged, key) = (earlier.merge(read), KeyRef::new(USERS_DB, USERS));
+    let (merged, key) = (earlier.merge(read), KeyRef::new(USERS_DB, USERS_KEY));
     let is_complete = entries(&merged).eq(entries(read))
         && merged.rows(key).all(|row| row.version.hlc < purged_before || read.covers(&row));
     if is_complete { read.clone() } else { merged }
@@ -135,7 +135,7 @@ fn combine_copies(copies: &[PeerCopy], read: &Record) -> Option<Record> {
 fn install(node: &Node, users: &Users, record: Record) {
     users.install(record);
     let is_open = |user: Arc<User>| user.allows_anonymous_login() && user.is_unrestricted();
-    node.restricts_anonymous.store(!users.get(DEFAULT).is_some_and(is_open), Ordering::Release);
+    node.restricts_anonymous.store(!users.get(DEFAULT_USER_NAME).is_some_and(is_open), Ordering::Release);
 }
 
 /// Returns once every worker has applied the current users to its connections.

@@ -59,9 +59,9 @@ pub struct Selector {
     /// Commands that are permitted only with a specific first argument, as in `+select|0`: the command's
     /// index and that argument.
     first_arguments: Vec<(usize, String)>,
-    has_all_keys: bool,
+    allows_all_keys: bool,
     keys: Vec<KeyPattern>,
-    has_all_channels: bool,
+    allows_all_channels: bool,
     channels: Vec<Vec<u8>>,
 }
 
@@ -90,9 +90,9 @@ impl Selector {
             allows_by_default: false,
             rules: Vec::new(),
             first_arguments: Vec::new(),
-            has_all_keys: false,
+            allows_all_keys: false,
             keys: Vec::new(),
-            has_all_channels: false,
+            allows_all_channels: false,
             channels: Vec::new(),
         }
     }
@@ -100,26 +100,28 @@ impl Selector {
     /// A selector that permits everything.
     pub fn allow_all() -> Selector {
         let commands = vec![true; table::all().len()];
-        let (allows_by_default, has_all_keys, has_all_channels) = (true, true, true);
-        Selector { commands, allows_by_default, has_all_keys, has_all_channels, ..Selector::deny_all() }
+        let (allows_by_default, allows_all_keys, allows_all_channels) = (true, true, true);
+        Selector { commands, allows_by_default, allows_all_keys, allows_all_channels, ..Selector::deny_all() }
     }
 
     /// Whether the selector permits everything, so that no checks are needed.
     pub fn allows_everything(&self) -> bool {
-        self.allows_by_default && self.rules.is_empty() && self.has_all_keys && self.has_all_channels
+        self.allows_by_default && self.rules.is_empty() && self.allows_all_keys && self.allows_all_channels
     }
 
     /// Applies one rule. If that fails, the selector is unchanged.
     pub fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match rule {
-            _ if is(rule, "allkeys") || rule == b"~*" => (self.has_all_keys, self.keys) = (true, Vec::new()),
-            _ if is(rule, "resetkeys") => (self.has_all_keys, self.keys) = (false, Vec::new()),
-            _ if is(rule, "allchannels") || rule == b"&*" => {
-                (self.has_all_channels, self.channels) = (true, Vec::new());
+            _ if is(rule, "allkeys") || rule == b"~*" => {
+                (self.allows_all_keys, self.keys) = (true, Vec::new());
             }
-            _ if is(rule, "resetchannels") => (self.has_all_channels, self.channels) = (false, Vec::new()),
-            _ if is(rule, "allcommands") || is(rule, "+@all") => self.permit_all(true),
-            _ if is(rule, "nocommands") || is(rule, "-@all") => self.permit_all(false),
+            _ if is(rule, "resetkeys") => (self.allows_all_keys, self.keys) = (false, Vec::new()),
+            _ if is(rule, "allchannels") || rule == b"&*" => {
+                (self.allows_all_channels, self.channels) = (true, Vec::new());
+            }
+            _ if is(rule, "resetchannels") => (self.allows_all_channels, self.channels) = (false, Vec::new()),
+            _ if is(rule, "allcommands") || is(rule, "+@all") => self.set_all_permissions(true),
+            _ if is(rule, "nocommands") || is(rule, "-@all") => self.set_all_permissions(false),
             [b'~', pattern @ ..] => {
                 self.add_keys(KeyPattern { reads: true, writes: true, pattern: pattern.to_vec() })?;
             }
@@ -129,7 +131,7 @@ impl Selector {
             [b'+' | b'-', name @ ..] if has_spaces(name) => return Err(RuleError::Syntax),
             [sign @ (b'+' | b'-'), name @ ..] => {
                 let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-                self.permit(&name, *sign == b'+')?;
+                self.set_permission(&name, *sign == b'+')?;
                 self.record_rule(&name, *sign == b'+');
             }
             _ => return Err(RuleError::Syntax),
@@ -139,7 +141,7 @@ impl Selector {
 
     /// Applies a stored rule, which another version of Gyre may have accepted. Unlike [`Selector::apply`],
     /// keeps a rule that names an unknown command or category.
-    pub fn restore(&mut self, rule: &[u8]) -> Result<(), RuleError> {
+    pub fn apply_stored(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match (self.apply(rule), rule) {
             (Err(RuleError::Unknown), [sign, name @ ..]) => {
                 self.record_rule(&String::from_utf8_lossy(name).to_ascii_lowercase(), *sign == b'+');
@@ -149,21 +151,21 @@ impl Selector {
         }
     }
 
-    fn permit_all(&mut self, is_permitted: bool) {
+    fn set_all_permissions(&mut self, is_permitted: bool) {
         self.commands.fill(is_permitted);
         self.allows_by_default = is_permitted;
         self.rules.clear();
         self.first_arguments.clear();
     }
 
-    fn permit(&mut self, name: &str, is_permitted: bool) -> Result<(), RuleError> {
+    fn set_permission(&mut self, name: &str, is_permitted: bool) -> Result<(), RuleError> {
         if let Some(category) = name.strip_prefix('@') {
             let members = table::in_category(category.as_bytes()).ok_or(RuleError::Unknown)?;
-            members.for_each(|command| self.permit_command(command, is_permitted));
+            members.for_each(|command| self.set_command_permission(command, is_permitted));
             return Ok(());
         }
         if let Some(command) = table::by_full_name(name.as_bytes()) {
-            self.permit_command(command, is_permitted);
+            self.set_command_permission(command, is_permitted);
             return Ok(());
         }
         match name.rsplit_once('|').filter(|_| is_permitted) {
@@ -182,9 +184,9 @@ impl Selector {
         }
     }
 
-    fn permit_command(&mut self, command: &Command, is_permitted: bool) {
+    fn set_command_permission(&mut self, command: &Command, is_permitted: bool) {
         for command in command.with_subcommands() {
-            self.first_arguments.retain(|(number, _)| *number != command.index());
+            self.first_arguments.retain(|(command_index, _)| *command_index != command.index());
             if let Some(existing) = self.commands.get_mut(command.index()) {
                 *existing = is_permitted;
             }
@@ -202,7 +204,7 @@ impl Selector {
     }
 
     fn add_keys(&mut self, added: KeyPattern) -> Result<(), RuleError> {
-        if self.has_all_keys {
+        if self.allows_all_keys {
             return Err(RuleError::PatternAfterAllKeys);
         }
         if has_spaces(&added.pattern) {
@@ -219,7 +221,7 @@ impl Selector {
     }
 
     fn add_channels(&mut self, pattern: &[u8]) -> Result<(), RuleError> {
-        if self.has_all_channels {
+        if self.allows_all_channels {
             return Err(RuleError::PatternAfterAllChannels);
         }
         if has_spaces(pattern) {
@@ -240,18 +242,18 @@ impl Selector {
 
     /// The selector's key rules.
     pub fn describe_keys(&self) -> Vec<u8> {
-        if self.has_all_keys { b"~*".to_vec() } else { join(self.keys.iter().map(KeyPattern::describe)) }
+        if self.allows_all_keys { b"~*".to_vec() } else { join(self.keys.iter().map(KeyPattern::describe)) }
     }
 
     /// The selector's channel rules.
     pub fn describe_channels(&self) -> Vec<u8> {
         let described = |pattern: &Vec<u8>| [b"&", pattern.as_slice()].concat();
-        if self.has_all_channels { b"&*".to_vec() } else { join(self.channels.iter().map(described)) }
+        if self.allows_all_channels { b"&*".to_vec() } else { join(self.channels.iter().map(described)) }
     }
 
     /// The rules that produce this selector when they are applied to [`Selector::deny_all`].
     pub fn describe(&self) -> Vec<u8> {
-        let reset = if self.has_all_channels { Vec::new() } else { b"resetchannels".to_vec() };
+        let reset = if self.allows_all_channels { Vec::new() } else { b"resetchannels".to_vec() };
         let parts = [self.describe_keys(), reset, self.describe_channels(), self.describe_commands()];
         join(parts.into_iter().filter(|part| !part.is_empty()))
     }
@@ -261,18 +263,18 @@ impl Selector {
         if !self.permits(command, args) {
             return Err(Denied::Command);
         }
-        if !self.has_all_keys {
+        if !self.allows_all_keys {
             for (index, flags) in command.keys_with_access(args) {
                 let reads = flags.contains("access");
                 let writes = flags.contains("insert") || flags.contains("delete") || flags.contains("update");
-                if !flags.contains("not_key") && !self.has_key(args.arg(index), reads, writes) {
+                if !flags.contains("not_key") && !self.permits_key(args.arg(index), reads, writes) {
                     return Err(Denied::Key(index));
                 }
             }
         }
         let (channels, is_pattern) = channels_of(command, args.len());
         for index in channels {
-            if !self.has_channel(args.arg(index), is_pattern) {
+            if !self.permits_channel(args.arg(index), is_pattern) {
                 return Err(Denied::Channel(index));
             }
         }
@@ -280,15 +282,15 @@ impl Selector {
     }
 
     fn permits(&self, command: &Command, args: Args<'_>) -> bool {
-        let is_first = |(number, argument): &(usize, String)| {
-            *number == command.index() && args.len() > 1 && is(args.arg(1), argument)
+        let is_first = |(command_index, argument): &(usize, String)| {
+            *command_index == command.index() && args.len() > 1 && is(args.arg(1), argument)
         };
         command.flags.contains("no_auth")
             || self.commands.get(command.index()) == Some(&true)
             || self.first_arguments.iter().any(is_first)
     }
 
-    fn has_key(&self, key: &[u8], reads: bool, writes: bool) -> bool {
+    fn permits_key(&self, key: &[u8], reads: bool, writes: bool) -> bool {
         let permits =
             |key_pattern: &KeyPattern| (key_pattern.reads || !reads) && (key_pattern.writes || !writes);
         self.keys.iter().any(|key_pattern| permits(key_pattern) && glob::matches(&key_pattern.pattern, key))
@@ -296,22 +298,22 @@ impl Selector {
 
     /// Whether the selector's key patterns permit reading `key`.
     pub fn reads_key(&self, key: &[u8]) -> bool {
-        self.has_all_keys || self.has_key(key, true, false)
+        self.allows_all_keys || self.permits_key(key, true, false)
     }
 
     /// Whether the selector's key patterns permit reading every key.
     pub fn reads_all_keys(&self) -> bool {
-        self.has_all_keys
+        self.allows_all_keys
             || self.keys.iter().any(|key_pattern| key_pattern.reads && key_pattern.pattern == b"*")
     }
 
     /// Whether the selector permits access to `channel`. With `is_pattern`, `channel` is a subscription
     /// pattern, which must equal one of the selector's own patterns.
-    pub fn has_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
+    pub fn permits_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         let is_permitted = |allowed: &Vec<u8>| {
             if is_pattern { allowed == channel } else { glob::matches(allowed, channel) }
         };
-        self.has_all_channels || self.channels.iter().any(is_permitted)
+        self.allows_all_channels || self.channels.iter().any(is_permitted)
     }
 }
 

@@ -8,10 +8,10 @@ use crate::client::table;
 
 /// A new user with the space-separated `rules` applied.
 fn user(rules: &str) -> User {
-    changed(&User::new(b"u"), rules).unwrap()
+    with_rules(&User::new(b"u"), rules).unwrap()
 }
 
-fn changed(user: &User, rules: &str) -> Result<User, String> {
+fn with_rules(user: &User, rules: &str) -> Result<User, String> {
     let mut user = user.clone();
     user.apply_all(rules.split(' ').map(str::as_bytes)).map(|()| user)
 }
@@ -86,10 +86,10 @@ fn invalid_rules_are_rejected_with_redis_error_messages() {
         ("~* ~a", "~a", RuleError::PatternAfterAllKeys.text()),
         ("&* &a", "&a", RuleError::PatternAfterAllChannels.text()),
     ] {
-        let rejected = changed(&User::new(b"u"), rules).unwrap_err();
+        let rejected = with_rules(&User::new(b"u"), rules).unwrap_err();
         assert_eq!(rejected, format!("ERR Error in ACL SETUSER modifier '{rule}': {text}"), "{rules}");
     }
-    let unmatched = changed(&User::new(b"u"), "foo (+get ~a").unwrap_err();
+    let unmatched = with_rules(&User::new(b"u"), "foo (+get ~a").unwrap_err();
     assert_eq!(unmatched, "ERR Unmatched parenthesis in acl selector starting at '(+get'.");
     let mut with_spaces = User::new(b"u");
     assert!(with_spaces.apply_all([&b"~a b"[..]]).is_err() && with_spaces.apply_all([&b"&a\0"[..]]).is_err());
@@ -107,15 +107,15 @@ fn passwords_are_stored_as_hashes_and_any_of_them_authenticates() {
             && !subject.accepts_password(hash.as_bytes())
     );
     assert_eq!(user(&format!("on #{hash} >other")), subject);
-    let subject = changed(&subject, &format!("!{hash} <other")).unwrap();
+    let subject = with_rules(&subject, &format!("!{hash} <other")).unwrap();
     assert!(
         !subject.accepts_password(b"secret")
             && !subject.accepts_password(b"other")
             && !subject.allows_anonymous_login()
     );
-    assert!(changed(&subject, "nopass").unwrap().accepts_password(b"anything"));
-    assert!(!changed(&subject, "nopass off").unwrap().accepts_password(b"anything"));
-    assert!(!changed(&subject, "nopass >p").unwrap().accepts_password(b"anything"));
+    assert!(with_rules(&subject, "nopass").unwrap().accepts_password(b"anything"));
+    assert!(!with_rules(&subject, "nopass off").unwrap().accepts_password(b"anything"));
+    assert!(!with_rules(&subject, "nopass >p").unwrap().accepts_password(b"anything"));
 }
 
 #[test]
@@ -256,10 +256,10 @@ fn unsupported_redis_commands_are_not_in_the_table() {
 #[test]
 fn a_user_keeps_its_id_until_it_is_created_again() {
     let first = User::create(b"u");
-    let reset = changed(&first, "on +@all reset").unwrap();
+    let reset = with_rules(&first, "on +@all reset").unwrap();
     assert_eq!(User::decode(b"u", &reset.encode()).id, first.id);
     assert_ne!(User::create(b"u").id, first.id);
-    assert_eq!(User::create(DEFAULT).id, User::default_user().id);
+    assert_eq!(User::create(DEFAULT_USER_NAME).id, User::default_user().id);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::client::commands::args::{is, printable};
 use crate::client::table::Command;
 
 /// The name of the user for clients that do not give a user name.
-pub const DEFAULT: &[u8] = b"default";
+pub const DEFAULT_USER_NAME: &[u8] = b"default";
 
 /// Identifies a user from its creation to its deletion. A user that is created again under the same name has
 /// another ID, so connections and commands of the deleted user do not inherit its permissions.
@@ -50,7 +50,7 @@ impl User {
     /// The user that `ACL SETUSER` starts from if there is none of this name.
     pub fn create(name: &[u8]) -> User {
         match name {
-            DEFAULT => User::clone(&User::default_user()),
+            DEFAULT_USER_NAME => User::clone(&User::default_user()),
             _ => User { id: UserId(rand::random_range(UserId::DEFAULT.0 + 1..=u64::MAX)), ..User::new(name) },
         }
     }
@@ -83,7 +83,7 @@ impl User {
                 is_enabled: true,
                 has_no_password: true,
                 root,
-                ..User::new(DEFAULT)
+                ..User::new(DEFAULT_USER_NAME)
             })
         });
         Arc::clone(&USER)
@@ -216,7 +216,7 @@ impl User {
 
     /// Whether the user may subscribe to `channel`, which is a pattern if `is_pattern` is set.
     pub fn may_subscribe(&self, channel: &[u8], is_pattern: bool) -> bool {
-        self.all_selectors().any(|selector| selector.has_channel(channel, is_pattern))
+        self.all_selectors().any(|selector| selector.permits_channel(channel, is_pattern))
     }
 
     /// The user's flags, as `ACL GETUSER` shows them.
@@ -264,13 +264,16 @@ impl User {
         let mut lines = rules.split(|byte| *byte == b'\n').map(|line| line.split(|byte| *byte == b' '));
         let warn = |error: RuleError| tracing::warn!(user = %String::from_utf8_lossy(name), "ignoring a stored ACL rule: {}", error.text());
         for rule in lines.next().into_iter().flatten() {
-            let applied =
-                if matches!(rule, [b'+' | b'-', ..]) { user.root.restore(rule) } else { user.apply(rule) };
+            let applied = if matches!(rule, [b'+' | b'-', ..]) {
+                user.root.apply_stored(rule)
+            } else {
+                user.apply(rule)
+            };
             applied.unwrap_or_else(warn);
         }
         for line in lines {
             let mut selector = Selector::deny_all();
-            line.for_each(|rule| selector.restore(rule).unwrap_or_else(warn));
+            line.for_each(|rule| selector.apply_stored(rule).unwrap_or_else(warn));
             user.selectors.push(selector);
         }
         user

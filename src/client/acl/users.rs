@@ -12,18 +12,18 @@ use gyre_storage::{ElementKind, Record};
 use hashbrown::HashMap;
 
 use super::log::AclLog;
-use super::user::{DEFAULT, User, UserId};
+use super::user::{DEFAULT_USER_NAME, User, UserId};
 use crate::client::scripts::FUNCTIONS_DB;
 use crate::config::Config;
 
 /// The database of the users. It also holds the functions, and is never flushed as a whole.
 pub const USERS_DB: u8 = FUNCTIONS_DB;
 /// The hash that maps each user name to the result of [`User::encode`].
-pub const USERS: &[u8] = b"users";
+pub const USERS_KEY: &[u8] = b"users";
 
 /// Whether this is the key that holds the users.
 pub fn is_users_key(db: u8, key: &[u8]) -> bool {
-    (db, key) == (USERS_DB, USERS)
+    (db, key) == (USERS_DB, USERS_KEY)
 }
 
 /// The names and encoded users in `record`, a record of the key [`USERS`].
@@ -53,7 +53,7 @@ impl Users {
         let decoded =
             entries(&record).map(|(name, rules)| (name.to_vec(), Arc::new(User::decode(name, rules))));
         let mut by_name: BTreeMap<_, _> = decoded.collect();
-        by_name.entry(DEFAULT.to_vec()).or_insert_with(User::default_user);
+        by_name.entry(DEFAULT_USER_NAME.to_vec()).or_insert_with(User::default_user);
         let by_id = by_name.values().map(|user| (user.id, Arc::clone(user))).collect();
         self.snapshot.store(Some(Arc::new(Snapshot { record, by_name, by_id })));
     }
@@ -102,7 +102,8 @@ impl Users {
 
     /// The user of a client that sends no credentials; `None` if clients must authenticate.
     pub fn anonymous(&self, config: &Config) -> Option<Arc<User>> {
-        self.get(DEFAULT).filter(|user| user.allows_anonymous_login() && config.requirepass.is_empty())
+        self.get(DEFAULT_USER_NAME)
+            .filter(|user| user.allows_anonymous_login() && config.requirepass.is_empty())
     }
 
     /// The user `name`, if it is enabled and accepts `password`.
@@ -114,7 +115,7 @@ impl Users {
 
 /// `user` with `requirepass` as an additional password, if it is `default` and that setting is not empty.
 fn with_requirepass(user: &Arc<User>, config: &Config) -> Arc<User> {
-    if user.name != DEFAULT || config.requirepass.is_empty() {
+    if user.name != DEFAULT_USER_NAME || config.requirepass.is_empty() {
         return Arc::clone(user);
     }
     Arc::new(user.with_password(config.requirepass.expose().as_bytes()))
@@ -128,7 +129,7 @@ mod tests {
     fn no_user_exists_until_a_record_is_installed() {
         let (users, config) = (Users::default(), Config::default());
         let default = User::default_user();
-        assert_eq!((users.anonymous(&config), users.log_in(DEFAULT, b"", &config)), (None, None));
+        assert_eq!((users.anonymous(&config), users.log_in(DEFAULT_USER_NAME, b"", &config)), (None, None));
         assert!(users.restrictions(default.id).is_some_and(|user| !user.is_unrestricted()));
         users.install(Record::ABSENT);
         assert_eq!(users.restrictions(default.id), None);

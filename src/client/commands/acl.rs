@@ -3,26 +3,26 @@
 
 use std::rc::Rc;
 
-use gyre_cluster::level::{Consistency, Quorums};
+use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_protocol::{Args, Reply, Resp, integer};
 
 use crate::client::acl::log::AclLogEntry;
 use crate::client::acl::refresh::refresh;
 use crate::client::acl::selector::{Selector, has_spaces};
-use crate::client::acl::users::{USERS, USERS_DB, entries};
-use crate::client::acl::{DEFAULT, Denied, User};
+use crate::client::acl::users::{USERS_DB, USERS_KEY, entries};
+use crate::client::acl::{DEFAULT_USER_NAME, Denied, User};
 use crate::client::commands::args::{is, number, printable, text_error, too_many_options};
 use crate::client::commands::{
-    Arguments, CommandContext, CommandError, CommandResult, ImmediateContext, elements,
+    Arguments, CommandContext, CommandError, CommandResult, ImmediateContext, collections,
 };
 use crate::client::settings::Levels;
 use crate::client::table;
 use crate::client::transaction_request::TransactionRequest;
 
-const BITS_DEFAULT: i64 = 256;
-const BITS_MAX: i64 = 4096;
+const GENPASS_BITS_DEFAULT: i64 = 256;
+const GENPASS_BITS_MAX: i64 = 4096;
 /// The default number of entries that `ACL LOG` returns.
-const ENTRIES_DEFAULT: usize = 10;
+const LOG_ENTRIES_DEFAULT: usize = 10;
 const INVALID_BITS: CommandError = CommandError::text(
     "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
 );
@@ -37,7 +37,7 @@ pub fn changes_users(args: &Arguments) -> bool {
 pub fn with_majority(cx: &CommandContext) -> CommandContext {
     let Levels { read, write, .. } = cx.levels();
     let (read, write) = (read.max(Consistency::Quorum), write.max(Consistency::Quorum));
-    cx.with_levels(Levels { read, write, quorums: Quorums::Strict })
+    cx.with_levels(Levels { read, write, quorum_mode: QuorumMode::Strict })
 }
 
 /// `ACL SETUSER name [rule …]`. Replies once all live nodes have applied the change.
@@ -50,30 +50,30 @@ pub async fn setuser(cx: &CommandContext, args: &Arguments) -> CommandResult {
         return Ok(as_transaction(cx, args).await);
     }
     // The replicas may have lost rows that this node's copy still has.
-    let read = cx.read(USERS_DB, USERS).await?;
-    let all = cx.shared().users.record().unwrap_or_default().merge(&read);
-    let stored = entries(&all).find(|(stored, _)| *stored == name);
+    let read = cx.read(USERS_DB, USERS_KEY).await?;
+    let merged = cx.shared().users.record().unwrap_or_default().merge(&read);
+    let stored = entries(&merged).find(|(stored, _)| *stored == name);
     let mut user = stored.map_or_else(|| User::create(name), |(_, rules)| User::decode(name, rules));
     user.apply_all(args.from(3)).map_err(text_error)?;
-    elements::run_at(cx, USERS_DB, USERS, b"hset", &[name, &user.encode()]).await?;
+    collections::write_in_db(cx, USERS_DB, USERS_KEY, b"hset", &[name, &user.encode()]).await?;
     Ok(Reply::Ok)
 }
 
 /// `ACL DELUSER name …`: returns the number of deleted users. Their connections are closed.
 pub async fn deluser(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    if args.from(2).any(|name| name == DEFAULT) {
+    if args.from(2).any(|name| name == DEFAULT_USER_NAME) {
         return Err(CommandError::text("ERR The 'default' user cannot be removed"));
     }
     if cx.transaction().is_none() {
         return Ok(as_transaction(cx, args).await);
     }
     let names: Vec<&[u8]> = args.from(2).collect();
-    elements::run_at(cx, USERS_DB, USERS, b"hdel", &names).await.map(elements::reply)
+    collections::write_in_db(cx, USERS_DB, USERS_KEY, b"hdel", &names).await.map(collections::reply)
 }
 
 async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
     let cx = &with_majority(cx);
-    Rc::new(TransactionRequest::of(cx, Resp::Two, args.clone())).submit(cx).await
+    Rc::new(TransactionRequest::for_command(cx, Resp::Two, args.clone())).submit(cx).await
 }
 
 /// `ACL LOAD`: reloads the users immediately, instead of at the next periodic refresh.
@@ -141,13 +141,13 @@ pub fn cat(args: Args<'_>) -> CommandResult {
 /// `ACL GENPASS [bits]`.
 pub fn genpass(args: Args<'_>) -> CommandResult {
     let bits = match args.len() {
-        2 => BITS_DEFAULT,
+        2 => GENPASS_BITS_DEFAULT,
         3 => integer(args.arg(2)).ok_or(CommandError::NOT_AN_INTEGER)?,
         _ => return Err(too_many_options(args.arg(0), args.arg(1))),
     };
     let digits = usize::try_from(bits)
         .ok()
-        .filter(|_| (1..=BITS_MAX).contains(&bits))
+        .filter(|_| (1..=GENPASS_BITS_MAX).contains(&bits))
         .ok_or(INVALID_BITS)?
         .div_ceil(4);
     Ok(Reply::text((0..digits).map(|_| format!("{:x}", rand::random::<u8>() & 15)).collect::<String>()))
@@ -157,7 +157,7 @@ pub fn genpass(args: Args<'_>) -> CommandResult {
 pub fn log(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     let log = &cx.shared.users.log;
     let count = match (args.len(), args.arg(2)) {
-        (2, _) => ENTRIES_DEFAULT,
+        (2, _) => LOG_ENTRIES_DEFAULT,
         (3, reset) if is(reset, "RESET") => {
             log.reset();
             return Ok(Reply::Ok);

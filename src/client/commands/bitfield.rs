@@ -56,7 +56,7 @@ pub async fn bitfield_ro(cx: &CommandContext, args: &Arguments) -> CommandResult
 async fn read(cx: &CommandContext, key: &[u8], steps: &[BitStep]) -> CommandResult {
     with_text(cx, key, |text| {
         let text = text.unwrap_or_default();
-        Reply::Array(steps.iter().map(|step| Reply::Integer(step.field.get_of(text))).collect())
+        Reply::Array(steps.iter().map(|step| Reply::Integer(step.field.get_chunked(text))).collect())
     })
     .await
 }

@@ -36,8 +36,8 @@ impl BitRange {
     /// Returns the bytes that the range touches, and the same bit range relative to the first of them.
     pub fn split_byte_range(self) -> (Range<usize>, BitRange) {
         let bytes = self.start / 8..self.end.div_ceil(8);
-        let before = bytes.start * 8;
-        (bytes, BitRange { start: self.start - before, end: self.end - before })
+        let skipped_bits = bytes.start * 8;
+        (bytes, BitRange { start: self.start - skipped_bits, end: self.end - skipped_bits })
     }
 }
 
@@ -53,8 +53,8 @@ pub fn is_backward(start: i64, end: i64) -> bool {
 /// `None` if the range is empty.
 pub fn clamp(length: usize, start: i64, end: i64) -> Option<(usize, usize)> {
     let length = i64::try_from(length).ok()?;
-    let from_front = |index: i64| if index < 0 { (index + length).max(0) } else { index };
-    let (start, end) = (from_front(start), from_front(end).min(length - 1));
+    let resolve_index = |index: i64| if index < 0 { (index + length).max(0) } else { index };
+    let (start, end) = (resolve_index(start), resolve_index(end).min(length - 1));
     if start > end {
         return None;
     }
@@ -70,29 +70,29 @@ pub fn bit_at(bytes: &[u8], offset: u64) -> bool {
 /// How many bits of `range` are set.
 pub fn count(bytes: &[u8], range: BitRange) -> u64 {
     let (head, body, tail) = split_range(bytes, range);
-    let ends = head.map_or(0, masked_ones) + tail.map_or(0, masked_ones);
+    let in_partial_bytes = head.map_or(0, masked_ones) + tail.map_or(0, masked_ones);
     let (words, rest) = body.as_chunks::<8>();
     let in_words: u64 = words.iter().map(|word| u64::from(u64::from_le_bytes(*word).count_ones())).sum();
     let in_rest: u64 = rest.iter().map(|byte| u64::from(byte.count_ones())).sum();
-    ends + in_words + in_rest
+    in_partial_bytes + in_words + in_rest
 }
 
 /// The position of the first bit of `range` that equals `bit`.
 pub fn position(bytes: &[u8], range: BitRange, bit: bool) -> Option<u64> {
     let (head, body, tail) = split_range(bytes, range);
     let first_byte = range.start / 8;
-    let found = |index: usize, byte: u8, mask: u8| {
+    let find_in_byte = |index: usize, byte: u8, mask: u8| {
         let hit = if bit { byte & mask } else { !byte & mask };
         (hit != 0).then(|| index as u64 * 8 + u64::from(hit.leading_zeros()))
     };
     let body_from = first_byte + usize::from(head.is_some());
     let skip = if bit { 0x00 } else { 0xff };
-    head.and_then(|(byte, mask)| found(first_byte, byte, mask))
+    head.and_then(|(byte, mask)| find_in_byte(first_byte, byte, mask))
         .or_else(|| {
             let index = body.iter().position(|byte| *byte != skip)?;
-            found(body_from + index, *body.get(index)?, 0xff)
+            find_in_byte(body_from + index, *body.get(index)?, 0xff)
         })
-        .or_else(|| tail.and_then(|(byte, mask)| found(body_from + body.len(), byte, mask)))
+        .or_else(|| tail.and_then(|(byte, mask)| find_in_byte(body_from + body.len(), byte, mask)))
 }
 
 /// A byte that is only partly within a range, and the mask of the bits that are.
@@ -129,7 +129,7 @@ pub enum BitOperation {
 }
 
 impl BitOperation {
-    pub fn of_name(name: &[u8]) -> Option<BitOperation> {
+    pub fn from_name(name: &[u8]) -> Option<BitOperation> {
         [
             ("and", BitOperation::And),
             ("or", BitOperation::Or),
@@ -142,18 +142,18 @@ impl BitOperation {
 }
 
 /// The result of a BITOP, built from one source at a time. Shorter sources are padded with zeros.
-pub struct Combination {
+pub struct BitopAccumulator {
     operation: BitOperation,
     bytes: Vec<u8>,
     /// All bytes from here on are zero because of an AND, so later sources skip them.
     end: usize,
 }
 
-impl Combination {
+impl BitopAccumulator {
     /// Starts with the identity element of `operation`. `length` is the length of the longest source.
-    pub fn new(operation: BitOperation, length: usize) -> Combination {
+    pub fn new(operation: BitOperation, length: usize) -> BitopAccumulator {
         let identity = if matches!(operation, BitOperation::And | BitOperation::Not) { 0xff } else { 0 };
-        Combination { operation, bytes: vec![identity; length], end: length }
+        BitopAccumulator { operation, bytes: vec![identity; length], end: length }
     }
 
     /// Combines the result with `source`, which was named `times` times.
@@ -199,18 +199,18 @@ mod tests {
     }
 
     #[test]
-    fn bits_are_counted_as_in_the_manual() {
-        let of =
+    fn bit_counts_match_the_redis_documentation() {
+        let count_range =
             |start, end, unit| count(b"foobar", BitRange::of(b"foobar".len(), start, end, unit).unwrap());
         assert_eq!(count(b"foobar", BitRange::all(b"foobar".len())), 26);
-        assert_eq!(of(0, 0, RangeUnit::Byte), 4);
-        assert_eq!(of(1, 1, RangeUnit::Byte), 6);
-        assert_eq!(of(5, 30, RangeUnit::Bit), 17);
+        assert_eq!(count_range(0, 0, RangeUnit::Byte), 4);
+        assert_eq!(count_range(1, 1, RangeUnit::Byte), 6);
+        assert_eq!(count_range(5, 30, RangeUnit::Bit), 17);
         assert_eq!(count(b"", BitRange::all(b"".len())), 0);
     }
 
     #[test]
-    fn positions_are_found_as_in_the_manual() {
+    fn bit_positions_match_the_redis_documentation() {
         let bytes = b"\xff\xf0\x00";
         assert_eq!(position(bytes, BitRange::all(bytes.len()), false), Some(12));
         let bytes = b"\x00\xff\xf0";
@@ -224,13 +224,13 @@ mod tests {
     }
 
     fn combine(operation: BitOperation, sources: &[Vec<u8>]) -> Vec<u8> {
-        let mut result = Combination::new(operation, sources.iter().map(Vec::len).max().unwrap_or(0));
+        let mut result = BitopAccumulator::new(operation, sources.iter().map(Vec::len).max().unwrap_or(0));
         sources.iter().for_each(|source| result.add(source, 1));
         result.into_bytes()
     }
 
     #[test]
-    fn strings_are_combined_up_to_the_longest() {
+    fn the_result_is_as_long_as_the_longest_source() {
         let sources = [b"abc".to_vec(), b"a".to_vec()];
         assert_eq!(combine(BitOperation::And, &sources), b"a\0\0");
         assert_eq!(combine(BitOperation::Or, &sources), b"abc");
@@ -238,11 +238,11 @@ mod tests {
         assert_eq!(combine(BitOperation::And, &[b"a".to_vec(), b"abc".to_vec()]), b"a\0\0");
         assert_eq!(combine(BitOperation::Not, &[b"\x0f".to_vec()]), b"\xf0");
         assert_eq!(combine(BitOperation::Or, &[vec![], vec![]]), b"");
-        assert_eq!(BitOperation::of_name(b"xOr"), Some(BitOperation::Xor));
-        assert_eq!(BitOperation::of_name(b"nand"), None);
+        assert_eq!(BitOperation::from_name(b"xOr"), Some(BitOperation::Xor));
+        assert_eq!(BitOperation::from_name(b"nand"), None);
     }
 
-    fn naive(bytes: &[u8], start: u64, end: u64) -> Vec<bool> {
+    fn naive_bits(bytes: &[u8], start: u64, end: u64) -> Vec<bool> {
         (start..=end).map(|bit| bit_at(bytes, bit)).collect()
     }
 
@@ -257,7 +257,7 @@ mod tests {
             let (start, end) = (a.min(b).min(last), a.max(b).min(last));
             let range = BitRange::of(bytes.len(), start, end, RangeUnit::Bit).unwrap();
             let start = start.unsigned_abs();
-            let bits = naive(&bytes, start, end.unsigned_abs());
+            let bits = naive_bits(&bytes, start, end.unsigned_abs());
             prop_assert_eq!(count(&bytes, range), bits.iter().filter(|bit| **bit).count() as u64);
             for wanted in [false, true] {
                 let expected = bits.iter().position(|bit| *bit == wanted).map(|index| index as u64 + start);

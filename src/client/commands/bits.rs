@@ -5,7 +5,9 @@ use gyre_protocol::Reply;
 use gyre_storage::{Record, StringEncoding};
 
 use crate::client::commands::args::{is, number};
-use crate::client::commands::bitmap::{self, BitOperation, BitRange, Combination, RangeUnit, is_backward};
+use crate::client::commands::bitmap::{
+    self, BitOperation, BitRange, BitopAccumulator, RangeUnit, is_backward,
+};
 use crate::client::commands::options::{self, integer};
 use crate::client::commands::records::Records;
 use crate::client::commands::value::{rmw, string_len, string_of, with_text};
@@ -77,9 +79,9 @@ pub async fn bitpos(cx: &CommandContext, args: &Arguments) -> CommandResult {
             return Ok(Reply::Integer(-1));
         };
         let (bytes, range) = range.split_byte_range();
-        let before = bytes.start as u64 * 8;
+        let skipped_bits = bytes.start as u64 * 8;
         Ok(match bitmap::position(&text.get(bytes), range, bit) {
-            Some(position) => number(before + position),
+            Some(position) => number(skipped_bits + position),
             None if !bit && end.is_none() => Reply::count(text.len() * 8),
             None => Reply::Integer(-1),
         })
@@ -89,7 +91,7 @@ pub async fn bitpos(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// `BITOP AND|OR|XOR|NOT destination key …`.
 pub async fn bitop(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let operation = BitOperation::of_name(args.get(1)).ok_or(CommandError::SYNTAX)?;
+    let operation = BitOperation::from_name(args.get(1)).ok_or(CommandError::SYNTAX)?;
     if operation == BitOperation::Not && args.len() != 4 {
         return Err(NOT_NEEDS_ONE_SOURCE);
     }
@@ -102,7 +104,7 @@ pub async fn bitop(cx: &CommandContext, args: &Arguments) -> CommandResult {
         [] => Rmw::Delete,
         value => Rmw::Set {
             value,
-            form: Some(StringEncoding::Raw),
+            encoding: Some(StringEncoding::Raw),
             condition: SetCondition::Always,
             expiry: ExpiryChange::Clear,
             get: false,
@@ -122,7 +124,7 @@ async fn combine(
 ) -> Result<Vec<u8>, CommandError> {
     let footprint = Footprint::default();
     footprint.add_value(cx, length)?;
-    let mut result = Combination::new(operation, length);
+    let mut result = BitopAccumulator::new(operation, length);
     for (source, times) in sources.into_counted() {
         result.add(&string_of(&source, cx.now())?.unwrap_or_default(), times);
         if length >= YIELD_BYTES {

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use crate::client::acl::{CommandOrigin, Denial};
 use crate::client::commands::args::is;
-use crate::client::commands::elements::{mpop, write};
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, elements};
+use crate::client::commands::collections::{mpop, write};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, collections};
 use crate::client::registry::UnblockReason;
 use crate::client::rpc;
 use crate::client::transaction_request::{self, TransactionRequest};
@@ -34,7 +34,7 @@ const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked v
 /// `BLPOP key … timeout`, `BRPOP`, `BZPOPMIN`, `BZPOPMAX`: returns the key and the element popped from it.
 pub async fn pop(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let keys: Vec<&[u8]> = args.from(1).take(args.len().saturating_sub(2)).collect();
-    let timeout = timeout(args.get(args.len().saturating_sub(1)))?;
+    let timeout = parse_timeout(args.get(args.len().saturating_sub(1)))?;
     let (name, kind): (&[u8], ElementKind) = match args.get(0) {
         arg if is(arg, "blpop") => (b"lpop", ElementKind::List),
         arg if is(arg, "brpop") => (b"rpop", ElementKind::List),
@@ -63,7 +63,7 @@ pub async fn pop(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// `BLMPOP timeout numkeys key … LEFT|RIGHT [COUNT count]`,
 /// `BZMPOP timeout numkeys key … MIN|MAX [COUNT count]`.
 pub async fn pop_many(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let (is_list, timeout) = (is(args.get(0), "blmpop"), timeout(args.get(1))?);
+    let (is_list, timeout) = (is(args.get(0), "blmpop"), parse_timeout(args.get(1))?);
     let (name, kind): (&[u8], _) =
         if is_list { (b"lmpop", ElementKind::List) } else { (b"zmpop", ElementKind::SortedSet) };
     let non_blocking: Arguments = std::iter::once(name).chain(args.from(2)).collect();
@@ -75,17 +75,17 @@ pub async fn pop_many(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// `BLMOVE source destination LEFT|RIGHT LEFT|RIGHT timeout`, `BRPOPLPUSH source destination timeout`.
 pub async fn lmove(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let timeout = timeout(args.get(args.len().saturating_sub(1)))?;
+    let timeout = parse_timeout(args.get(args.len().saturating_sub(1)))?;
     let (from, to) =
         if is(args.get(0), "blmove") { (args.get(3), args.get(4)) } else { (&b"right"[..], &b"left"[..]) };
     let non_blocking: Arguments = [&b"lmove"[..], args.get(1), args.get(2), from, to].into_iter().collect();
     let attempt = async || {
         let reply = match cx.transaction() {
-            Some(_) => elements::lmove(cx, &non_blocking).await?,
+            Some(_) => collections::lmove(cx, &non_blocking).await?,
             None => {
                 // `wait` authorizes the client's own command, which is not LMOVE.
                 let cx = &cx.copy().with_user(None);
-                Rc::new(TransactionRequest::of(cx, Resp::Two, non_blocking.clone())).submit(cx).await
+                Rc::new(TransactionRequest::for_command(cx, Resp::Two, non_blocking.clone())).submit(cx).await
             }
         };
         Ok(Some(reply).filter(|reply| *reply != Reply::Null))
@@ -96,7 +96,7 @@ pub async fn lmove(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// Parses a timeout in seconds. Returns `None` for 0, which means no limit.
-fn timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
+fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
     let seconds: Option<f64> = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     let invalid = CommandError::text("ERR timeout is not a float or out of range");
     match seconds {
@@ -121,13 +121,14 @@ pub async fn wait(
     timeout: Option<Duration>,
     attempt: impl AsyncFn() -> Result<Option<Reply>, CommandError>,
 ) -> Result<Option<Reply>, CommandError> {
-    let since = cx.node().clock.mark(cx.now());
+    let waiting_since = cx.node().clock.mark(cx.now());
     if let Some(reply) = attempt().await? {
         return Ok(Some(reply));
     }
     let Some(connection) = cx.connection().filter(|_| cx.transaction().is_none()) else { return Ok(None) };
     let deadline = timeout.filter(|timeout| *timeout < TIMEOUT_MAX).map(|timeout| Instant::now() + timeout);
-    let (_blocked, unblocked) = (cx.shared().block(), connection.session.borrow().entry.block());
+    let (_blocked, unblocked) =
+        (cx.shared().count_blocked_client(), connection.session.borrow().entry.block());
     let mut unblocked = unblocked.fuse();
     connection.wake_reader();
     let attempt = async || {
@@ -149,7 +150,8 @@ pub async fn wait(
         }
         wanted.resize(keys.len(), WaitCondition { kind, last_seen_entry: None });
         let waits = keys.iter().zip(wanted);
-        let waits = waits.map(|(key, wanted)| rpc::wait_for(cx, cx.db(), key, wanted, since).boxed_local());
+        let waits =
+            waits.map(|(key, wanted)| rpc::wait_for(cx, cx.db(), key, wanted, waiting_since).boxed_local());
         let wait = async {
             match deadline {
                 Some(deadline) => tokio::time::timeout_at(deadline, select_all(waits)).await.ok(),
@@ -171,7 +173,7 @@ pub async fn wait(
         let is_stopping = cx.node().stopping.load(Ordering::Relaxed);
         if is_stopping || connection.has_disconnected() {
             // The client would receive neither this reply nor those of its later requests.
-            connection.session.borrow_mut().end();
+            connection.session.borrow_mut().start_closing();
             return Ok(None);
         }
         // A transaction may have run on another node, so it returns errors as replies. Convert other errors
@@ -207,15 +209,15 @@ mod tests {
 
     #[test]
     fn timeouts_are_seconds_with_fractions() {
-        assert_eq!(timeout(b"0"), Ok(None));
-        assert_eq!(timeout(b"0.25"), Ok(Some(Duration::from_millis(250))));
+        assert_eq!(parse_timeout(b"0"), Ok(None));
+        assert_eq!(parse_timeout(b"0.25"), Ok(Some(Duration::from_millis(250))));
         for (text, expected) in [
             (&b"-1"[..], "ERR timeout is negative"),
             (b"x", "ERR timeout is not a float or out of range"),
             (b"nan", "ERR timeout is not a float or out of range"),
             (b"1e300", "ERR timeout is not a float or out of range"),
         ] {
-            assert_eq!(timeout(text), Err(CommandError::text(expected)));
+            assert_eq!(parse_timeout(text), Err(CommandError::text(expected)));
         }
     }
 }

@@ -26,7 +26,7 @@ pub async fn get_keys_in_slot(cx: &CommandContext, args: &Arguments) -> CommandR
         return Err(CommandError::text("ERR Invalid slot or number of keys"));
     };
     let mut keys = Vec::new();
-    each_page(cx, slot, |page| {
+    for_each_page(cx, slot, |page| {
         let wanted = count - keys.len();
         keys.extend(page.into_iter().take(wanted).map(Reply::Bulk));
         keys.len() < count
@@ -36,12 +36,12 @@ pub async fn get_keys_in_slot(cx: &CommandContext, args: &Arguments) -> CommandR
 }
 
 /// Passes the keys of `slot` to `consume`, page by page, until it returns `false`.
-async fn each_page(
+async fn for_each_page(
     cx: &CommandContext,
     slot: Slot,
     mut consume: impl FnMut(Vec<Vec<u8>>) -> bool,
 ) -> Result<(), CommandError> {
-    let (mut from, end) = prefixes(slot);
+    let (mut from, end) = prefix_range(slot);
     loop {
         let page = cx.scan(cx.db(), from, end, PAGE_KEYS).await?;
         let should_continue = consume(page.keys.into_iter().map(|key| key.name).collect());
@@ -57,7 +57,7 @@ fn slot(number: i64) -> Option<Slot> {
 }
 
 /// The half-open range of the ring position prefixes of `slot`.
-fn prefixes(slot: Slot) -> (u64, u64) {
+fn prefix_range(slot: Slot) -> (u64, u64) {
     (u64::from(slot) << SLOT_PREFIX_BITS, (u64::from(slot) + 1) << SLOT_PREFIX_BITS)
 }
 
@@ -71,11 +71,12 @@ mod tests {
     fn a_slots_prefixes_hold_its_keys_and_no_others() {
         for key in [&b"a"[..], b"{tag}b", b"", b"some key"] {
             let key_ref = KeyRef::new(0, key);
-            let inside =
-                |slot: Slot| (prefixes(slot).0..prefixes(slot).1).contains(&u64::from(key_ref.prefix()));
+            let inside = |slot: Slot| {
+                (prefix_range(slot).0..prefix_range(slot).1).contains(&u64::from(key_ref.prefix()))
+            };
             assert!((0..SLOTS).all(|slot| inside(slot) == (slot == key_ref.slot())));
         }
-        assert_eq!(prefixes(SLOTS - 1).1, 1 << 32);
+        assert_eq!(prefix_range(SLOTS - 1).1, 1 << 32);
     }
 
     #[test]

@@ -64,7 +64,7 @@ pub fn set(config: &ArcSwap<Config>, tls: &TlsState, args: Args<'_>) -> CommandR
 
 /// `CONFIG RESETSTAT`.
 pub fn resetstat(cx: &ImmediateContext<'_>) -> Reply {
-    cx.shared.metrics.reset(&cx.node.control.load());
+    cx.shared.metrics.reset_baseline(&cx.node.control.load());
     Reply::Ok
 }
 
@@ -77,7 +77,7 @@ pub fn rewrite(config: &Config) -> CommandResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::commands::fixtures::{args, text};
+    use crate::client::commands::fixtures::{args, error_text};
 
     #[test]
     fn several_patterns_return_each_parameter_once() {
@@ -109,21 +109,28 @@ mod tests {
     fn set_rejects_what_redis_rejects() {
         let config = ArcSwap::from_pointee(Config::default());
         assert_eq!(
-            text(set(&config, &TlsState::default(), args("CONFIG SET maxclients 5 timeout").args())),
+            error_text(set(&config, &TlsState::default(), args("CONFIG SET maxclients 5 timeout").args())),
             "ERR syntax error"
         );
         assert_eq!(
-            text(set(&config, &TlsState::default(), args("CONFIG SET maxclients 5 MAXCLIENTS 6").args())),
+            error_text(set(
+                &config,
+                &TlsState::default(),
+                args("CONFIG SET maxclients 5 MAXCLIENTS 6").args()
+            )),
             "ERR CONFIG SET failed (possibly related to argument 'MAXCLIENTS') - duplicate parameter"
         );
         assert_eq!(
-            text(set(&config, &TlsState::default(), args("CONFIG SET foo bar").args())),
+            error_text(set(&config, &TlsState::default(), args("CONFIG SET foo bar").args())),
             "ERR Unknown option or number of arguments for CONFIG SET - 'foo'"
         );
     }
 
     #[test]
     fn rewrite_needs_a_file() {
-        assert_eq!(text(rewrite(&Config::default())), "ERR The server is running without a config file");
+        assert_eq!(
+            error_text(rewrite(&Config::default())),
+            "ERR The server is running without a config file"
+        );
     }
 }

@@ -5,7 +5,7 @@ use gyre_protocol::{Args, Reply, Resp, integer};
 
 use crate::client::access::AuthState;
 use crate::client::acl::log::AclViolation;
-use crate::client::acl::{CommandOrigin, DEFAULT, Users};
+use crate::client::acl::{CommandOrigin, DEFAULT_USER_NAME, Users};
 use crate::client::commands::REDIS_VERSION;
 use crate::client::commands::args::{
     check_client_name_length, is, is_printable_word, number, printable, text_error,
@@ -73,9 +73,9 @@ pub fn reset(settings: &mut SessionSettings, users: &Users, config: &Config) -> 
     settings.no_evict = false;
     settings.no_touch = false;
     settings.tracking = None;
-    settings.monitor = None;
+    settings.monitor_id = None;
     settings.subscriptions = ByKind::default();
-    (settings.multi, settings.watched) = (None, 0);
+    (settings.multi, settings.watched_count) = (None, 0);
     Reply::simple("RESET")
 }
 
@@ -85,9 +85,10 @@ pub fn auth(
     (users, config): (&Users, &Config),
     args: Args<'_>,
 ) -> CommandResult {
-    let is_open = users.find(DEFAULT, config).is_some_and(|user| user.needs_no_password());
+    let default_needs_no_password =
+        users.find(DEFAULT_USER_NAME, config).is_some_and(|user| user.needs_no_password());
     match args.len() {
-        2 if is_open => return Err(NO_PASSWORD_CONFIGURED),
+        2 if default_needs_no_password => return Err(NO_PASSWORD_CONFIGURED),
         2 | 3 => {}
         _ => return Err(CommandError::SYNTAX),
     }
@@ -131,7 +132,7 @@ fn authenticate(
 fn credentials(args: Args<'_>) -> Option<(&[u8], &[u8])> {
     match args.len() {
         _ if is(args.arg(0), "hello") => Hello::parse(args).ok()?.auth,
-        2 => Some((DEFAULT, args.arg(1))),
+        2 => Some((DEFAULT_USER_NAME, args.arg(1))),
         _ => Some((args.arg(1), args.arg(2))),
     }
 }
@@ -142,7 +143,7 @@ pub fn log_failed_login(cx: &ImmediateContext<'_>, args: Args<'_>, result: Comma
         && let Some((name, _)) = credentials(args)
     {
         let origin = if cx.settings.multi.is_some() { CommandOrigin::Multi } else { CommandOrigin::TopLevel };
-        let client = line::of(cx.client, cx.settings, "auth", cx.now.mono);
+        let client = line::render(cx.client, cx.settings, "auth", cx.now.mono);
         let violation = AclViolation::failed_login(origin, args.arg(0), name, client);
         cx.shared.users.log.record(cx.node.config.load().acllog_max_len, violation, cx.now.wall);
     }
@@ -241,7 +242,7 @@ mod tests {
         }
     }
 
-    fn protected() -> (SessionSettings, Config) {
+    fn password_protected() -> (SessionSettings, Config) {
         let config = Config { requirepass: SecretString::new("secret"), ..Config::default() };
         (SessionSettings { auth_state: AuthState::Unauthenticated, ..settings() }, config)
     }
@@ -308,7 +309,7 @@ mod tests {
 
     #[test]
     fn hello_requires_authentication() {
-        let (mut settings, config) = protected();
+        let (mut settings, config) = password_protected();
         assert!(
             error(run(hello, &mut settings, &config, "HELLO 3")).starts_with("NOAUTH HELLO must be called")
         );
@@ -322,7 +323,7 @@ mod tests {
 
     #[test]
     fn auth_accepts_the_default_user_with_the_password_only() {
-        let (mut settings, config) = protected();
+        let (mut settings, config) = password_protected();
         for line in ["AUTH wrong", "AUTH other secret", "AUTH default wrong", "AUTH secre"] {
             assert!(error(run(auth, &mut settings, &config, line)).starts_with("WRONGPASS"), "{line}");
             assert!(!is_authenticated(&settings));
@@ -330,7 +331,7 @@ mod tests {
         assert_eq!(error(run(auth, &mut settings, &config, "AUTH a b c")), "ERR syntax error");
         assert_eq!(run(auth, &mut settings, &config, "AUTH secret"), Ok(Reply::Ok));
         assert!(is_authenticated(&settings));
-        let (mut settings, config) = protected();
+        let (mut settings, config) = password_protected();
         assert_eq!(run(auth, &mut settings, &config, "AUTH default secret"), Ok(Reply::Ok));
     }
 
@@ -344,7 +345,7 @@ mod tests {
 
     #[test]
     fn reset_clears_everything_but_the_library_info() {
-        let (mut settings, config) = protected();
+        let (mut settings, config) = password_protected();
         settings.auth_state = AuthState::Unrestricted;
         settings.db = 3;
         settings.resp = Resp::Three;

@@ -1,6 +1,6 @@
 //! `CONSISTENCY`, `READONLY` and `READWRITE`, which set a connection's consistency levels and quorum mode.
 
-use gyre_cluster::level::{Consistency, Quorums};
+use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_protocol::{Args, Reply};
 
 use crate::client::commands::args::{is, parse_level};
@@ -22,8 +22,8 @@ pub fn consistency(settings: &mut SessionSettings, args: Args<'_>) -> CommandRes
     if let Some(write) = options.write {
         settings.levels.write = write;
     }
-    if let Some(quorums) = options.quorums {
-        settings.levels.quorums = quorums;
+    if let Some(quorum_mode) = options.quorum_mode {
+        settings.levels.quorum_mode = quorum_mode;
     }
     Ok(Reply::Ok)
 }
@@ -49,7 +49,7 @@ fn report(levels: Levels) -> Reply {
     Reply::map([
         ("read", Reply::text(levels.read.name())),
         ("write", Reply::text(levels.write.name())),
-        ("mode", Reply::text(levels.quorums.name())),
+        ("mode", Reply::text(levels.quorum_mode.name())),
     ])
 }
 
@@ -58,7 +58,7 @@ fn report(levels: Levels) -> Reply {
 struct LevelOptions {
     read: Option<Consistency>,
     write: Option<Consistency>,
-    quorums: Option<Quorums>,
+    quorum_mode: Option<QuorumMode>,
 }
 
 fn parse(args: Args<'_>) -> Result<LevelOptions, CommandError> {
@@ -69,10 +69,10 @@ fn parse(args: Args<'_>) -> Result<LevelOptions, CommandError> {
             read = true;
         } else if is(arg, "WRITE") {
             write = true;
-        } else if is(arg, Quorums::Sloppy.name()) {
-            options.quorums = Some(Quorums::Sloppy);
-        } else if is(arg, Quorums::Strict.name()) {
-            options.quorums = Some(Quorums::Strict);
+        } else if is(arg, QuorumMode::Sloppy.name()) {
+            options.quorum_mode = Some(QuorumMode::Sloppy);
+        } else if is(arg, QuorumMode::Strict.name()) {
+            options.quorum_mode = Some(QuorumMode::Strict);
         } else {
             let level = parse_level(arg)?;
             let both = !read && !write;
@@ -103,8 +103,8 @@ mod tests {
     #[test]
     fn a_level_applies_to_the_preceding_keyword_or_else_to_reads_and_writes() {
         use Consistency::{All, One, Quorum};
-        use Quorums::{Sloppy, Strict};
-        for (line, read, write, quorums) in [
+        use QuorumMode::{Sloppy, Strict};
+        for (line, read, write, quorum_mode) in [
             ("CONSISTENCY ONE", One, One, Sloppy),
             ("consistency read all", All, Quorum, Sloppy),
             ("CONSISTENCY WRITE ALL STRICT", Quorum, All, Strict),
@@ -115,7 +115,7 @@ mod tests {
         ] {
             let mut settings = settings();
             assert_eq!(run(&mut settings, line), Ok(Reply::Ok), "{line}");
-            assert_eq!(settings.levels, Levels { read, write, quorums }, "{line}");
+            assert_eq!(settings.levels, Levels { read, write, quorum_mode }, "{line}");
         }
     }
 

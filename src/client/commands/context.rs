@@ -14,13 +14,13 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome, ReplicaState};
 use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use gyre_cluster::time::Now;
-use gyre_cluster::topology::Databases;
-use gyre_cluster::tracking::{Invalidation, TrackingClientId, TrackingTable, UNKNOWN_VERSION};
+use gyre_cluster::topology::DatabaseRange;
+use gyre_cluster::tracking::{ClientId, Invalidation, TrackingTable, UNKNOWN_VERSION};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::{ElementId, KeyRef, Projection, Record, UnixMillis, Version};
 
 use crate::client::access::AuthState;
-use crate::client::acknowledgements::Acknowledgements;
+use crate::client::acknowledgments::Acknowledgments;
 use crate::client::acl::{CommandOrigin, Denial, User, UserId, authorize};
 use crate::client::commands::client::line;
 use crate::client::commands::{Arguments, CommandError};
@@ -54,7 +54,7 @@ struct CommandEffects {
     /// them.
     invalidations: RefCell<Vec<Invalidation>>,
     /// The receipts of the command's writes, if it has no connection on this worker.
-    acknowledgements: RefCell<Acknowledgements>,
+    acknowledgments: RefCell<Acknowledgments>,
 }
 
 /// The context of one executing command.
@@ -196,7 +196,7 @@ impl CommandContext {
         let client = || {
             self.connection().map_or_else(Vec::new, |connection| {
                 let session = connection.session.borrow();
-                line::of(&session.entry, &session.settings, command.name, self.worker.now().mono)
+                line::render(&session.entry, &session.settings, command.name, self.worker.now().mono)
             })
         };
         authorize(self.node(), &self.shared().users.log, &user, (command, args), origin, client)
@@ -264,12 +264,12 @@ impl CommandContext {
 
     /// The newest record of `key` in database `db`, at the connection's read level.
     pub async fn read(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
-        self.read_at(KeyRef::new(db, key), ReadMode::Record, self.levels.read_level()).await
+        self.read_at_level(KeyRef::new(db, key), ReadMode::Record, self.levels.read_level()).await
     }
 
     /// As [`CommandContext::read`], but may omit a long string's value. Sufficient for comparing digests.
     pub async fn read_for_digest(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
-        self.read_at(KeyRef::new(db, key), ReadMode::Versions, self.levels.read_level()).await
+        self.read_at_level(KeyRef::new(db, key), ReadMode::Versions, self.levels.read_level()).await
     }
 
     /// As [`CommandContext::read`], but only sufficient for the key's existence, type and expiry.
@@ -284,36 +284,43 @@ impl CommandContext {
         &self,
         db: u8,
         key: &[u8],
-        wanted: ReadMode,
+        read_mode: ReadMode,
         element_ids: impl FnOnce() -> Option<Vec<ElementId>>,
     ) -> Result<Record, CommandError> {
-        self.read_projection(KeyRef::new(db, key), (wanted, self.levels.read_level()), element_ids).await
+        self.read_projection(KeyRef::new(db, key), (read_mode, self.levels.read_level()), element_ids).await
     }
 
     async fn read_projection(
         &self,
         key: KeyRef<'_>,
-        (wanted, level): (ReadMode, Level),
+        (read_mode, level): (ReadMode, Level),
         element_ids: impl FnOnce() -> Option<Vec<ElementId>>,
     ) -> Result<Record, CommandError> {
         if self.is_cached {
             // A client that caches the result must be notified of every change, so the whole record is read.
-            return self.read_at(key, wanted, level).await;
+            return self.read_at_level(key, read_mode, level).await;
         }
-        let read = self.read_at(key.with_projection(Projection::WholeIfReady), wanted, level).await;
+        let read = self.read_at_level(key.with_projection(Projection::WholeIfReady), read_mode, level).await;
         let Err(CommandError::Cluster(Failure::LargeCollection)) = read else { return read };
         let Some(element_ids) = element_ids() else { return read };
         let mut bytes = Vec::new();
         element_ids.into_iter().for_each(|element_id| element_id.put(&mut bytes));
-        match self.read_at(key.with_projection(Projection::Elements(&bytes)), wanted, level).await {
-            Err(CommandError::Cluster(Failure::LargeCollection)) => self.read_at(key, wanted, level).await,
+        match self.read_at_level(key.with_projection(Projection::Elements(&bytes)), read_mode, level).await {
+            Err(CommandError::Cluster(Failure::LargeCollection)) => {
+                self.read_at_level(key, read_mode, level).await
+            }
             read => read,
         }
     }
 
-    async fn read_at(&self, key: KeyRef<'_>, wanted: ReadMode, level: Level) -> Result<Record, CommandError> {
+    async fn read_at_level(
+        &self,
+        key: KeyRef<'_>,
+        read_mode: ReadMode,
+        level: Level,
+    ) -> Result<Record, CommandError> {
         let tracked = self.caches_key(key).then(|| self.begin_tracking(key));
-        let outcome = self.fetch(key, wanted, level).await;
+        let outcome = self.fetch(key, read_mode, level).await;
         if let Some(handle) = tracked {
             let record = if let Outcome::Record(record) = &outcome { Some(record) } else { None };
             if !self.shared().tracking_table.lock().finish_read(key.hash64(), handle, record, self.now()) {
@@ -325,7 +332,7 @@ impl CommandContext {
                 self.connections.metrics.count_lookup(record.is_live(self.now()));
                 Ok(record)
             }
-            other => Err(unexpected(other)),
+            other => Err(outcome_error(other)),
         }
     }
 
@@ -336,12 +343,12 @@ impl CommandContext {
         if let Outcome::Record(record) = outcome { Some(record) } else { None }
     }
 
-    async fn fetch(&self, key: KeyRef<'_>, wanted: ReadMode, level: Level) -> Outcome {
+    async fn fetch(&self, key: KeyRef<'_>, read_mode: ReadMode, level: Level) -> Outcome {
         match &self.transaction {
             Some(transaction) => transaction.read(self, key).await,
             None => {
                 self.worker
-                    .execute(|core, shell, now, tag| core.read(shell, now, tag, key, wanted, level))
+                    .execute(|core, shell, now, tag| core.read(shell, now, tag, key, read_mode, level))
                     .await
             }
         }
@@ -358,8 +365,13 @@ impl CommandContext {
     ) -> Result<Version, CommandError> {
         if self.transaction.is_some() {
             let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
-            let set =
-                |value| Rmw::Set { value, form: None, condition: SetCondition::Always, expiry, get: false };
+            let set = |value| Rmw::Set {
+                value,
+                encoding: None,
+                condition: SetCondition::Always,
+                expiry,
+                get: false,
+            };
             self.rmw(db, key, &value.map_or(Rmw::Delete, set)).await?;
             return Ok(UNKNOWN_VERSION);
         }
@@ -372,7 +384,7 @@ impl CommandContext {
                 self.invalidate_key(KeyRef::new(db, key), version).await;
                 Ok(version)
             }
-            other => Err(unexpected(other)),
+            other => Err(outcome_error(other)),
         }
     }
 
@@ -402,7 +414,7 @@ impl CommandContext {
                 }
                 Ok(reply)
             }
-            other => Err(unexpected(other)),
+            other => Err(outcome_error(other)),
         }
     }
 
@@ -421,7 +433,7 @@ impl CommandContext {
     }
 
     /// Registers in the tracking table that the client is about to read and cache `key`.
-    fn begin_tracking(&self, key: KeyRef<'_>) -> TrackingClientId {
+    fn begin_tracking(&self, key: KeyRef<'_>) -> ClientId {
         let handle = self.handle();
         let entries_max = self.node().config.load().tracking_table_max_keys;
         tracking::invalidate(&self.worker, self.shared(), None, |tracking_table| {
@@ -445,17 +457,20 @@ impl CommandContext {
     /// sent.
     pub async fn invalidate(&self, find: impl FnOnce(&mut TrackingTable) -> Vec<Invalidation>) {
         if self.node().are_keys_tracked() {
-            tracking::invalidate(&self.worker, self.shared(), Some(self.client), find).sent().await;
+            tracking::invalidate(&self.worker, self.shared(), Some(self.client), find)
+                .wait_until_sent()
+                .await;
         }
     }
 
     /// The state of `key` in database `db` on each of its replicas, the primary first.
     pub async fn replicas(&self, db: u8, key: &[u8]) -> Result<Vec<(NodeId, ReplicaState)>, CommandError> {
-        let outcome =
-            self.worker.execute(|core, shell, now, tag| core.replicas(shell, now, tag, KeyRef::new(db, key)));
+        let outcome = self
+            .worker
+            .execute(|core, shell, now, tag| core.inspect_replicas(shell, now, tag, KeyRef::new(db, key)));
         match outcome.await {
             Outcome::Replicas(states) => Ok(states),
-            other => Err(unexpected(other)),
+            other => Err(outcome_error(other)),
         }
     }
 
@@ -504,7 +519,7 @@ impl CommandContext {
     }
 
     /// The ID of the connection in the node's tracking and subscription tables.
-    pub fn handle(&self) -> TrackingClientId {
+    pub fn handle(&self) -> ClientId {
         tracking::client_handle(self.worker.index, self.connection_index, self.client)
     }
 
@@ -522,7 +537,7 @@ impl CommandContext {
     }
 
     /// Deletes every key of `databases` by writing a flush version.
-    pub async fn flush(&self, databases: Databases) -> Result<(), CommandError> {
+    pub async fn flush(&self, databases: DatabaseRange) -> Result<(), CommandError> {
         let outcome = self.worker.execute(|core, shell, now, tag| {
             core.flush(shell, now, tag, databases, self.levels.write_level());
         });
@@ -534,12 +549,12 @@ impl CommandContext {
                 self.invalidate(TrackingTable::invalidate_all).await;
                 Ok(())
             }
-            other => Err(unexpected(other)),
+            other => Err(outcome_error(other)),
         }
     }
 }
 
-pub fn unexpected(outcome: Outcome) -> CommandError {
+pub fn outcome_error(outcome: Outcome) -> CommandError {
     match outcome {
         Outcome::Failed(failure) => CommandError::Cluster(failure),
         Outcome::Rejected(error) => CommandError::Rmw(error),

@@ -8,13 +8,13 @@ use gyre_rdb::{Error, Value};
 use gyre_storage::{UnixMillis, ValueView};
 
 use crate::client::commands::args::is;
-use crate::client::commands::elements::{collection_of, replace};
+use crate::client::commands::collections::{collection_of, replace};
 use crate::client::commands::options::integer;
 use crate::client::commands::value::exists;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
-const BUSY: CommandError = CommandError::text("BUSYKEY Target key name already exists.");
+const KEY_EXISTS: CommandError = CommandError::text("BUSYKEY Target key name already exists.");
 const BAD_TTL: CommandError = CommandError::text("ERR Invalid TTL value, must be >= 0");
 const BAD_IDLE_TIME: CommandError = CommandError::text("ERR Invalid IDLETIME value, must be >= 0");
 const BAD_FREQUENCY: CommandError = CommandError::text("ERR Invalid FREQ value, must be >= 0 and <= 255");
@@ -39,14 +39,14 @@ pub async fn dump(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// The options of `RESTORE`. `IDLETIME` and `FREQ` are validated and then ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Options {
+struct RestoreOptions {
     may_replace: bool,
-    is_absolute: bool,
+    is_ttl_absolute: bool,
 }
 
-impl Options {
-    fn parse<'a>(mut args: impl Iterator<Item = &'a [u8]>) -> Result<Options, CommandError> {
-        let (mut options, mut has_idletime_or_freq) = (Options::default(), false);
+impl RestoreOptions {
+    fn parse<'a>(mut args: impl Iterator<Item = &'a [u8]>) -> Result<RestoreOptions, CommandError> {
+        let (mut options, mut has_idletime_or_freq) = (RestoreOptions::default(), false);
         while let Some(arg) = args.next() {
             let bounds = match () {
                 () if is(arg, "replace") => {
@@ -54,7 +54,7 @@ impl Options {
                     continue;
                 }
                 () if is(arg, "absttl") => {
-                    options.is_absolute = true;
+                    options.is_ttl_absolute = true;
                     continue;
                 }
                 () if is(arg, "idletime") && !has_idletime_or_freq => (i64::MAX, BAD_IDLE_TIME),
@@ -74,18 +74,18 @@ impl Options {
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`.
 pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let options = Options::parse(args.from(4))?;
+    let options = RestoreOptions::parse(args.from(4))?;
     let key = args.get(1);
     let (expiry, value) = match parse(cx, args, options) {
         Ok(parsed) => parsed,
         // Redis reports an existing key before it reports invalid arguments.
-        Err(_) if !options.may_replace && exists(cx, key).await? => return Err(BUSY),
+        Err(_) if !options.may_replace && exists(cx, key).await? => return Err(KEY_EXISTS),
         Err(error) => return Err(error),
     };
-    let is_new = !options.may_replace;
+    let only_if_absent = !options.may_replace;
     if expiry.is_some_and(|at| at <= cx.now()) {
-        if is_new && exists(cx, key).await? {
-            return Err(BUSY);
+        if only_if_absent && exists(cx, key).await? {
+            return Err(KEY_EXISTS);
         }
         if options.may_replace {
             cx.rmw(cx.db(), key, &Rmw::Delete).await?;
@@ -97,11 +97,11 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let string_bytes = if let Value::String(string) = &value { string.len() } else { 0 };
     let _expansion = Footprint::of_expansion(cx, string_bytes, args.get(3).len())?;
     let is_written = match from_rdb(value, cx.now()) {
-        Ok(stored) => replace(cx, (cx.db(), key), is_new, expiry, stored).await?,
-        Err(string) if is_new => {
+        Ok(stored) => replace(cx, (cx.db(), key), only_if_absent, expiry, stored).await?,
+        Err(string) if only_if_absent => {
             let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
             let condition = SetCondition::Nx;
-            let set = Rmw::Set { value: &string, form: None, condition, expiry, get: false };
+            let set = Rmw::Set { value: &string, encoding: None, condition, expiry, get: false };
             cx.rmw(cx.db(), key, &set).await? == RmwReply::Done
         }
         Err(string) => {
@@ -109,17 +109,17 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
             true
         }
     };
-    if is_written { Ok(Reply::Ok) } else { Err(BUSY) }
+    if is_written { Ok(Reply::Ok) } else { Err(KEY_EXISTS) }
 }
 
 /// Parses the TTL and the payload of `RESTORE` into the key's expiry time and value.
 fn parse(
     cx: &CommandContext,
     args: &Arguments,
-    options: Options,
+    options: RestoreOptions,
 ) -> Result<(Option<UnixMillis>, Value), CommandError> {
     let ttl = u64::try_from(integer(args.get(2))?).map_err(|_| BAD_TTL)?;
-    let start = if options.is_absolute { 0 } else { cx.now().0 };
+    let start = if options.is_ttl_absolute { 0 } else { cx.now().0 };
     let expiry = (ttl > 0).then(|| UnixMillis(start.saturating_add(ttl)));
     match gyre_rdb::restore(args.get(3), decoded_bytes_max(cx, args.get(3))) {
         Err(Error::TooLarge { bytes_max }) => Err(CommandError::Text(
@@ -148,14 +148,14 @@ fn decoded_bytes_max(cx: &CommandContext, payload: &[u8]) -> u64 {
 mod tests {
     use super::*;
 
-    fn parse(text: &str) -> Result<Options, CommandError> {
-        Options::parse(text.split_whitespace().map(str::as_bytes))
+    fn parse(text: &str) -> Result<RestoreOptions, CommandError> {
+        RestoreOptions::parse(text.split_whitespace().map(str::as_bytes))
     }
 
     #[test]
-    fn options_are_read_as_in_redis() {
-        assert_eq!(parse("replace ABSTTL"), Ok(Options { may_replace: true, is_absolute: true }));
-        assert_eq!(parse("IDLETIME 5"), Ok(Options::default()));
+    fn options_are_parsed_as_in_redis() {
+        assert_eq!(parse("replace ABSTTL"), Ok(RestoreOptions { may_replace: true, is_ttl_absolute: true }));
+        assert_eq!(parse("IDLETIME 5"), Ok(RestoreOptions::default()));
         assert_eq!(parse("FREQ 256"), Err(BAD_FREQUENCY));
         assert_eq!(parse("IDLETIME -1"), Err(BAD_IDLE_TIME));
         assert_eq!(parse("FREQ x"), Err(CommandError::NOT_AN_INTEGER));

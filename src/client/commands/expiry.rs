@@ -79,12 +79,12 @@ mod tests {
         assert_eq!(formatted(&record, ExpiryFormat::AtMillis), 12_501);
         let forever = Record::from_register(version, None, Some(b"v"));
         let expired = Record::from_register(version, Some(UnixMillis(10_000)), Some(b"v"));
-        for kind in
+        for format in
             [ExpiryFormat::Seconds, ExpiryFormat::Millis, ExpiryFormat::AtSeconds, ExpiryFormat::AtMillis]
         {
-            assert_eq!(formatted(&forever, kind), -1);
-            assert_eq!(formatted(&expired, kind), -2);
-            assert_eq!(formatted(&Record::ABSENT, kind), -2);
+            assert_eq!(formatted(&forever, format), -1);
+            assert_eq!(formatted(&expired, format), -2);
+            assert_eq!(formatted(&Record::ABSENT, format), -2);
         }
     }
 }

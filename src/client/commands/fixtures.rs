@@ -19,7 +19,7 @@ pub fn args(line: &str) -> OwnedArgs {
 }
 
 /// The text of an error.
-pub fn text(result: CommandResult) -> String {
+pub fn error_text(result: CommandResult) -> String {
     match result {
         Err(CommandError::Text(text)) => text.into_owned(),
         other => panic!("not a text error: {other:?}"),

@@ -1,6 +1,6 @@
 //! Commands on whole databases: `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 
-use gyre_cluster::topology::Databases;
+use gyre_cluster::topology::DatabaseRange;
 use gyre_protocol::Reply;
 use gyre_storage::SlotSet;
 
@@ -15,7 +15,7 @@ pub async fn dbsize(cx: &CommandContext) -> CommandResult {
 /// compaction frees their space later.
 pub async fn flushdb(cx: &CommandContext, args: &Arguments) -> CommandResult {
     check_mode(args)?;
-    cx.flush(Databases::one(cx.db())).await?;
+    cx.flush(DatabaseRange::single(cx.db())).await?;
     Ok(Reply::Ok)
 }
 
@@ -23,7 +23,7 @@ pub async fn flushdb(cx: &CommandContext, args: &Arguments) -> CommandResult {
 pub async fn flushall(cx: &CommandContext, args: &Arguments) -> CommandResult {
     check_mode(args)?;
     let databases = cx.node().config.load().databases;
-    cx.flush(Databases::all(databases)).await?;
+    cx.flush(DatabaseRange::all(databases)).await?;
     Ok(Reply::Ok)
 }
 

@@ -7,8 +7,8 @@ use gyre_scripting::{FunctionInfo, ScriptCode, ScriptSource, shebang};
 
 use crate::client::commands::args::{is, number, printable, text_error, too_many_options};
 use crate::client::commands::scripting::{as_transaction, check_mode, keys_and_arguments};
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, elements};
-use crate::client::scripts::{self, FUNCTIONS_DB, LIBRARIES, LoadedLibrary, ScriptRequest};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, collections};
+use crate::client::scripts::{self, FUNCTIONS_DB, LIBRARIES_KEY, LoadedLibrary, ScriptRequest};
 
 /// `FCALL function numkeys key … arg …`, `FCALL_RO`.
 pub async fn fcall(cx: &CommandContext, args: &Arguments) -> CommandResult {
@@ -30,12 +30,12 @@ pub async fn fcall(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let found = libraries.all.iter().find_map(find);
     let (library, FunctionInfo { name, flags, .. }) =
         found.ok_or(CommandError::text("ERR Function not found"))?;
-    let writes_nothing = flags.contains(shebang::ScriptFlags::NO_WRITES);
+    let has_no_writes_flag = flags.contains(shebang::ScriptFlags::NO_WRITES);
     let is_read_only = is(args.get(0), "fcall_ro");
-    if is_read_only && !writes_nothing {
+    if is_read_only && !has_no_writes_flag {
         return Err(CommandError::text("ERR Can not execute a script with write flag using *_ro command."));
     }
-    Ok(scripts::run(cx, ScriptCode::Function { library, name }, keys, arguments, writes_nothing).await)
+    Ok(scripts::run(cx, ScriptCode::Function { library, name }, keys, arguments, has_no_writes_flag).await)
 }
 
 /// `FUNCTION LOAD [REPLACE] code`: returns the name of the library.
@@ -68,13 +68,14 @@ async fn store_library(cx: &CommandContext, code: &[u8], is_replacing: bool) -> 
     {
         return Err(text_error(format!("ERR Function {} already exists", duplicate.name)));
     }
-    elements::run_at(cx, FUNCTIONS_DB, LIBRARIES, b"hset", &[library.name.as_bytes(), code]).await?;
+    collections::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hset", &[library.name.as_bytes(), code])
+        .await?;
     Ok(library.name)
 }
 
 /// `FUNCTION DELETE library`.
 pub async fn delete(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let deleted = elements::run_at(cx, FUNCTIONS_DB, LIBRARIES, b"hdel", &[args.get(2)]).await?;
+    let deleted = collections::write_in_db(cx, FUNCTIONS_DB, LIBRARIES_KEY, b"hdel", &[args.get(2)]).await?;
     match deleted {
         gyre_collections::CollectionReply::Integer(1) => Ok(Reply::Ok),
         _ => Err(CommandError::text("ERR Library not found")),
@@ -87,7 +88,7 @@ pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
         return Err(too_many_options(args.get(0), args.get(1)));
     }
     check_mode(args, "ERR FUNCTION FLUSH only supports SYNC|ASYNC option")?;
-    cx.rmw(FUNCTIONS_DB, LIBRARIES, &Rmw::Delete).await?;
+    cx.rmw(FUNCTIONS_DB, LIBRARIES_KEY, &Rmw::Delete).await?;
     Ok(Reply::Ok)
 }
 

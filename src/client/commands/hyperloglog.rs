@@ -4,7 +4,7 @@ use gyre_collections::{CollectionError, hyperloglog};
 use gyre_protocol::{ArgsIter, Reply};
 use gyre_storage::hyperloglog::HyperLogLog;
 
-use crate::client::commands::elements;
+use crate::client::commands::collections;
 use crate::client::commands::records::Records;
 use crate::client::commands::value::string_of;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
@@ -18,7 +18,7 @@ pub async fn pfcount(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// `PFMERGE destination [source …]`.
 pub async fn pfmerge(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    elements::write(cx, args.get(1), b"gyre.pfmerge", &[&union(cx, args.from(2)).await?]).await
+    collections::write(cx, args.get(1), b"gyre.pfmerge", &[&union(cx, args.from(2)).await?]).await
 }
 
 /// The union of the HyperLogLogs at `keys`, as a string.
@@ -32,5 +32,5 @@ async fn union(cx: &CommandContext, keys: ArgsIter<'_>) -> Result<Vec<u8>, Comma
             None => union = Some(sketch),
         }
     }
-    Ok(union.unwrap_or_default().into_string())
+    Ok(union.unwrap_or_default().into_bytes())
 }

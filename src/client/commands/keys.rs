@@ -9,7 +9,7 @@ use gyre_storage::{Record, ValueView};
 use crate::client::commands::gather::sum;
 use crate::client::commands::options;
 use crate::client::commands::value::{exists, rmw_count, type_name};
-use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, elements};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, collections};
 use crate::client::footprint::Footprint;
 
 const NO_SUCH_KEY: CommandError = CommandError::text("ERR no such key");
@@ -39,8 +39,8 @@ pub async fn rename(cx: &CommandContext, args: &Arguments) -> CommandResult {
         return if exists(cx, args.get(1)).await? { Ok(Reply::Ok) } else { Err(NO_SUCH_KEY) };
     }
     match transfer(cx, from, to, SetCondition::Always).await? {
-        Transfer::NoSource => Err(NO_SUCH_KEY),
-        Transfer::Done | Transfer::Occupied => Ok(Reply::Ok),
+        TransferOutcome::NoSource => Err(NO_SUCH_KEY),
+        TransferOutcome::Done | TransferOutcome::DestinationExists => Ok(Reply::Ok),
     }
 }
 
@@ -51,9 +51,9 @@ pub async fn renamenx(cx: &CommandContext, args: &Arguments) -> CommandResult {
         return if exists(cx, args.get(1)).await? { Ok(Reply::Integer(0)) } else { Err(NO_SUCH_KEY) };
     }
     match transfer(cx, from, to, SetCondition::Nx).await? {
-        Transfer::NoSource => Err(NO_SUCH_KEY),
-        Transfer::Done => Ok(Reply::Integer(1)),
-        Transfer::Occupied => Ok(Reply::Integer(0)),
+        TransferOutcome::NoSource => Err(NO_SUCH_KEY),
+        TransferOutcome::Done => Ok(Reply::Integer(1)),
+        TransferOutcome::DestinationExists => Ok(Reply::Integer(0)),
     }
 }
 
@@ -65,8 +65,8 @@ pub async fn move_to(cx: &CommandContext, args: &Arguments) -> CommandResult {
     }
     let key = args.get(1);
     match transfer(cx, (cx.db(), key), (db, key), SetCondition::Nx).await? {
-        Transfer::Done => Ok(Reply::Integer(1)),
-        Transfer::NoSource | Transfer::Occupied => Ok(Reply::Integer(0)),
+        TransferOutcome::Done => Ok(Reply::Integer(1)),
+        TransferOutcome::NoSource | TransferOutcome::DestinationExists => Ok(Reply::Integer(0)),
     }
 }
 
@@ -79,22 +79,22 @@ pub async fn copy(cx: &CommandContext, args: &Arguments) -> CommandResult {
     }
     let record = cx.read(cx.db(), args.get(1)).await?;
     let condition = if options.replace { SetCondition::Always } else { SetCondition::Nx };
-    let is_copied = write_as(cx, &record, to, condition).await? == Transfer::Done;
+    let is_copied = write_copy(cx, &record, to, condition).await? == TransferOutcome::Done;
     Ok(Reply::Integer(i64::from(is_copied)))
 }
 
 /// Writes the value in `record` to the key `to`, with the same encoding and expiry.
-async fn write_as(
+async fn write_copy(
     cx: &CommandContext,
     record: &Record,
     to: DbKey<'_>,
     condition: SetCondition,
-) -> Result<Transfer, CommandError> {
+) -> Result<TransferOutcome, CommandError> {
     let now = cx.now();
     let expiry = record.expiry(now);
     let _expansion = Footprint::of_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let is_written = match record.view(now) {
-        None => return Ok(Transfer::NoSource),
+        None => return Ok(TransferOutcome::NoSource),
         // Checked before the source is copied, which may be large.
         Some(_)
             if condition == SetCondition::Nx
@@ -104,16 +104,17 @@ async fn write_as(
         }
         Some(ValueView::Elements(kind)) => {
             let is_new = condition == SetCondition::Nx;
-            elements::replace(cx, to, is_new, expiry, elements::contents(record, kind)).await?
+            collections::replace(cx, to, is_new, expiry, collections::contents(record, kind)).await?
         }
         Some(view) => {
             let value = view.text().unwrap_or_default();
             let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
-            let set = Rmw::Set { value: &value, form: record.encoding(now), condition, expiry, get: false };
+            let set =
+                Rmw::Set { value: &value, encoding: record.encoding(now), condition, expiry, get: false };
             cx.rmw(to.0, to.1, &set).await? == RmwReply::Done
         }
     };
-    Ok(if is_written { Transfer::Done } else { Transfer::Occupied })
+    Ok(if is_written { TransferOutcome::Done } else { TransferOutcome::DestinationExists })
 }
 
 /// A key and its database.
@@ -121,13 +122,13 @@ type DbKey<'a> = (u8, &'a [u8]);
 
 /// The outcome of copying or moving a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Transfer {
+enum TransferOutcome {
     /// The value and its expiry were written to the destination.
     Done,
     /// The source does not exist.
     NoSource,
     /// The destination already exists, and was left unchanged.
-    Occupied,
+    DestinationExists,
 }
 
 /// Copies the key `from` to `to`, and deletes `from` if that succeeds.
@@ -136,10 +137,10 @@ async fn transfer(
     from: DbKey<'_>,
     to: DbKey<'_>,
     condition: SetCondition,
-) -> Result<Transfer, CommandError> {
+) -> Result<TransferOutcome, CommandError> {
     let record = cx.read(from.0, from.1).await?;
-    let result = write_as(cx, &record, to, condition).await?;
-    if result == Transfer::Done {
+    let result = write_copy(cx, &record, to, condition).await?;
+    if result == TransferOutcome::Done {
         cx.rmw(from.0, from.1, &Rmw::Delete).await?;
     }
     Ok(result)

@@ -18,7 +18,7 @@ const NO_FREQUENCIES: CommandError = CommandError::text(
 const ENTRY_BYTES: usize = 64;
 
 /// The largest list that Redis stores as a single listpack, in bytes.
-const LIST_PACK_BYTES: usize = 8 << 10;
+const LISTPACK_BYTES_MAX: usize = 8 << 10;
 
 /// A subcommand of OBJECT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,8 +65,8 @@ pub async fn memory_usage(cx: &CommandContext, args: &Arguments) -> CommandResul
     Ok(Reply::count(record.bytes() + args.get(2).len() + ENTRY_BYTES))
 }
 
-fn encoding(value: &[u8], form: Option<StringEncoding>) -> &'static str {
-    match form {
+fn encoding(value: &[u8], stored_encoding: Option<StringEncoding>) -> &'static str {
+    match stored_encoding {
         None if parse_integer(value).is_some() => "int",
         None | Some(StringEncoding::Text) if value.len() <= EMBSTR_BYTES_MAX => "embstr",
         _ => "raw",
@@ -89,7 +89,7 @@ fn collection_encoding(elements: &Elements) -> &'static str {
         ElementKind::Set => "hashtable",
         ElementKind::SortedSet if is_short(128, 64) => "listpack",
         ElementKind::SortedSet => "skiplist",
-        ElementKind::List if elements.iter(kind, 0).map(longest).sum::<usize>() <= LIST_PACK_BYTES => {
+        ElementKind::List if elements.iter(kind, 0).map(longest).sum::<usize>() <= LISTPACK_BYTES_MAX => {
             "listpack"
         }
         ElementKind::List => "quicklist",
@@ -114,8 +114,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encodings_follow_from_the_bytes_and_the_form() {
-        for (value, form, expected) in [
+    fn the_reported_encoding_depends_on_the_value_and_its_stored_encoding() {
+        for (value, stored_encoding, expected) in [
             (&b"-17"[..], None, "int"),
             (b"017", None, "embstr"),
             (b"", None, "embstr"),
@@ -124,7 +124,7 @@ mod tests {
             (b"17", Some(StringEncoding::Text), "embstr"),
             (b"17", Some(StringEncoding::Raw), "raw"),
         ] {
-            assert_eq!(encoding(value, form), expected, "{value:?} {form:?}");
+            assert_eq!(encoding(value, stored_encoding), expected, "{value:?} {stored_encoding:?}");
         }
     }
 

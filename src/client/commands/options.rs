@@ -50,7 +50,7 @@ impl TimeUnit {
     /// `PXAT`, `PEXPIREAT`.
     pub const AT_MILLIS: TimeUnit = TimeUnit { seconds: false, relative: false };
 
-    fn of_option(option: &[u8]) -> Option<TimeUnit> {
+    fn from_option(option: &[u8]) -> Option<TimeUnit> {
         [
             ("ex", TimeUnit::SECONDS),
             ("px", TimeUnit::MILLIS),
@@ -75,7 +75,7 @@ pub fn parse_set<'a>(
     let mut out = SetOptions::default();
     let mut time = None;
     while let Some(option) = options.next() {
-        match TimeUnit::of_option(option) {
+        match TimeUnit::from_option(option) {
             Some(unit) if out.expiry != ExpiryChange::Keep => {
                 time = Some(expiry_option(time, unit, options.next())?);
             }
@@ -101,7 +101,7 @@ pub fn parse_getex<'a>(
     let mut persist = false;
     let mut time = None;
     while let Some(option) = options.next() {
-        match TimeUnit::of_option(option) {
+        match TimeUnit::from_option(option) {
             Some(unit) if !persist => time = Some(expiry_option(time, unit, options.next())?),
             None if is(option, "persist") && time.is_none() => persist = true,
             _ => return Err(CommandError::SYNTAX),
@@ -122,7 +122,7 @@ pub fn parse_expiry_only<'a>(
 ) -> Result<Option<UnixMillis>, CommandError> {
     let mut time = None;
     while let Some(option) = options.next() {
-        let unit = TimeUnit::of_option(option).ok_or(CommandError::SYNTAX)?;
+        let unit = TimeUnit::from_option(option).ok_or(CommandError::SYNTAX)?;
         time = Some(expiry_option(time, unit, options.next())?);
     }
     time.map(|(unit, argument)| parse_expiry(argument, unit, now, command)).transpose()
@@ -237,8 +237,8 @@ pub fn parse_bit(argument: &[u8]) -> Result<bool, CommandError> {
 /// The database number of SELECT, COPY and MOVE. It must be less than `databases`.
 pub fn parse_database(argument: &[u8], databases: usize) -> Result<u8, CommandError> {
     let index = i32::try_from(integer(argument)?).map_err(|_| BAD_NUMBER)?;
-    let known = usize::try_from(index).is_ok_and(|index| index < databases);
-    u8::try_from(index).ok().filter(|_| known).ok_or(BAD_DATABASE)
+    let exists = usize::try_from(index).is_ok_and(|index| index < databases);
+    u8::try_from(index).ok().filter(|_| exists).ok_or(BAD_DATABASE)
 }
 
 /// The options that follow `COPY source destination`.

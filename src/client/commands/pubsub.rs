@@ -7,7 +7,7 @@ use gyre_cluster::pubsub::{ByKind, SubscriptionKind, SubscriptionLimitError};
 use gyre_collections::glob;
 use gyre_protocol::Reply;
 
-use crate::client::channels::{self, confirmation};
+use crate::client::channels::{self, subscription_reply};
 use crate::client::commands::args::{number, too_many_options};
 use crate::client::commands::gather::gather;
 use crate::client::commands::{Arguments, CommandContext, CommandResult, ImmediateContext};
@@ -31,7 +31,7 @@ pub async fn unsubscribe(cx: &CommandContext, args: &Arguments, kind: Subscripti
     if args.len() > 1 {
         return update_subscriptions(cx, kind, false, &args.from(1).collect::<Vec<_>>()).await;
     }
-    let all = cx.shared().channels.lock().names_of(cx.handle(), kind);
+    let all = cx.shared().channels.lock().subscriptions_of(cx.handle(), kind);
     update_subscriptions(cx, kind, false, &all.iter().map(|name| &**name).collect::<Vec<_>>()).await
 }
 
@@ -72,12 +72,12 @@ async fn update_subscriptions(
                 ));
             }
             replies.push(match changed {
-                Ok(_) => confirmation(event, Some(name), count(&session.settings, kind)),
+                Ok(_) => subscription_reply(event, Some(name), count(&session.settings, kind)),
                 Err(SubscriptionLimitError) => Reply::error(TOO_MANY_SUBSCRIPTIONS),
             });
         }
         if replies.is_empty() {
-            replies.push(confirmation(event, None, count(&session.settings, kind)));
+            replies.push(subscription_reply(event, None, count(&session.settings, kind)));
         }
         session.entry.publish_settings(&session.settings);
         replies
@@ -125,7 +125,7 @@ pub async fn channels(cx: &CommandContext, args: &Arguments, kind: SubscriptionK
         _ => return Err(too_many_options(args.get(0), args.get(1))),
     };
     glob::check(pattern)?;
-    let names = channels::names(cx.worker(), cx.shared(), kind, pattern).await;
+    let names = channels::active_channels(cx.worker(), cx.shared(), kind, pattern).await;
     Ok(Reply::Array(names.into_iter().map(Reply::Bulk).collect()))
 }
 
@@ -133,7 +133,7 @@ pub async fn channels(cx: &CommandContext, args: &Arguments, kind: SubscriptionK
 /// subscribers.
 pub async fn numsub(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
     let counted = gather(args.from(2), |name| async move {
-        let clients = channels::count(cx.worker(), cx.shared(), kind, name).await;
+        let clients = channels::subscriber_count(cx.worker(), cx.shared(), kind, name).await;
         Ok([Reply::bulk(name), number(clients)])
     });
     Ok(Reply::Array(counted.await?.into_iter().flatten().collect()))
@@ -141,5 +141,5 @@ pub async fn numsub(cx: &CommandContext, args: &Arguments, kind: SubscriptionKin
 
 /// `PUBSUB NUMPAT`.
 pub fn numpat(cx: &ImmediateContext<'_>) -> Reply {
-    Reply::count(cx.shared.channels.lock().patterns())
+    Reply::count(cx.shared.channels.lock().pattern_count())
 }

@@ -6,7 +6,7 @@ use gyre_cluster::topology::Topology;
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Record, UnixMillis};
 
-use crate::client::commands::value::size_of;
+use crate::client::commands::value::value_bytes;
 use crate::client::commands::{Arguments, CommandContext, CommandResult};
 
 /// `GYRE REPLICAS key`: a map for each replica, the primary first. It only reads, and triggers no read
@@ -50,7 +50,7 @@ fn state_fields(state: &ReplicaState, now: UnixMillis) -> [(&'static str, Reply)
             // that assigned the version.
             Reply::text(format!("{:?}", record.newest_version())),
             Reply::text(format!("{:016x}", record.digest())),
-            if record.is_live(now) { Reply::count(size_of(record, now)) } else { NULL },
+            if record.is_live(now) { Reply::count(value_bytes(record, now)) } else { NULL },
             record.expiry(now).map_or(NULL, |at| Reply::Integer(i64::try_from(at.0).unwrap_or(i64::MAX))),
             Reply::count(record.counters().count()),
             Reply::count(record.siblings(now).len()),

@@ -43,7 +43,7 @@ pub async fn scan(cx: &CommandContext, args: &Arguments) -> CommandResult {
         Some(taken) => taken,
         None => {
             let mut page = cx.scan(cx.db(), from, end, count.max(read_ahead::READ_AHEAD_KEYS)).await?;
-            page.next = next_of(&page, from, end);
+            page.next = next_position(&page, from, end);
             cache.split_page(scan, page, count)
         }
     };
@@ -69,7 +69,7 @@ pub async fn keys(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let mut from = Some(start);
     while let Some(start) = from {
         let page = cx.scan(cx.db(), start, end, KEYS_PAGE).await?;
-        from = next_of(&page, start, end);
+        from = next_position(&page, start, end);
         let names = page.keys.into_iter().map(|key| key.name);
         let matching: Vec<Reply> =
             names.filter(|name| glob::matches(pattern, name)).map(Reply::Bulk).collect();
@@ -83,48 +83,48 @@ pub async fn keys(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// keys are spread evenly.
 pub async fn randomkey(cx: &CommandContext) -> CommandResult {
     let origin = rand::random_range(0..RING_END);
-    let found = match random_of(cx, origin, RING_END).await? {
+    let found = match random_key_in(cx, origin, RING_END).await? {
         Some(key) => Some(key),
-        None => random_of(cx, 0, origin).await?,
+        None => random_key_in(cx, 0, origin).await?,
     };
     Ok(found.map_or(Reply::Null, Reply::Bulk))
 }
 
 /// Picks one of the first keys in a range of positions at random.
-async fn random_of(cx: &CommandContext, start: u64, end: u64) -> Result<Option<Vec<u8>>, CommandError> {
+async fn random_key_in(cx: &CommandContext, start: u64, end: u64) -> Result<Option<Vec<u8>>, CommandError> {
     let mut from = (start < end).then_some(start);
     while let Some(start) = from {
         let mut page = cx.scan(cx.db(), start, end, RANDOM_PAGE).await?;
         if !page.keys.is_empty() {
             return Ok(Some(page.keys.swap_remove(rand::random_range(0..page.keys.len())).name));
         }
-        from = next_of(&page, start, end);
+        from = next_position(&page, start, end);
     }
     Ok(None)
 }
 
 /// The position at which to continue after a page that began at `from`. It is always after `from` and before
 /// `end`; `None` if the scan is complete.
-pub fn next_of(page: &KeysPage, from: u64, end: u64) -> Option<u64> {
+pub fn next_position(page: &KeysPage, from: u64, end: u64) -> Option<u64> {
     page.next.filter(|next| *next > from && *next < end)
 }
 
 /// The range of positions of the keys that can match `pattern`: one slot if the pattern has a literal hash
 /// tag, and otherwise the whole ring.
 fn range_of_pattern(pattern: &[u8]) -> (u64, u64) {
-    let Some(slot) = fixed_tag(pattern).map(slot_of) else { return (0, RING_END) };
+    let Some(slot) = literal_hash_tag(pattern).map(slot_of) else { return (0, RING_END) };
     let start = u64::from(slot) * SLOT_WIDTH;
     (start, start + SLOT_WIDTH)
 }
 
 /// The hash tag that all keys matching `pattern` share, if the pattern has no wildcard before the end of its
 /// tag.
-fn fixed_tag(pattern: &[u8]) -> Option<&[u8]> {
+fn literal_hash_tag(pattern: &[u8]) -> Option<&[u8]> {
     let open = pattern.iter().position(|byte| *byte == b'{')?;
     let inside = pattern.get(open + 1..)?;
     let close = inside.iter().position(|byte| *byte == b'}')?;
-    let fixed = glob::is_literal(pattern.get(..open + 1 + close)?);
-    inside.get(..close).filter(|tag| fixed && !tag.is_empty())
+    let is_literal = glob::is_literal(pattern.get(..open + 1 + close)?);
+    inside.get(..close).filter(|tag| is_literal && !tag.is_empty())
 }
 
 fn page_reply(cursor: u64, keys: Vec<Reply>) -> Reply {
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn other_patterns_go_through_all_slots() {
+    fn other_patterns_scan_all_slots() {
         for pattern in ["*", "{u*}x", "*{user}", "{}{a}*", "{user*", "user*", "x?{user}", "{us\\er}*"] {
             assert_eq!(range_of_pattern(pattern.as_bytes()), (0, RING_END), "{pattern}");
         }
@@ -157,9 +157,9 @@ mod tests {
     #[test]
     fn a_scan_always_advances_and_stops_at_the_end() {
         let page = |next| KeysPage { keys: Vec::new(), next };
-        assert_eq!(next_of(&page(Some(8)), 7, 10), Some(8));
+        assert_eq!(next_position(&page(Some(8)), 7, 10), Some(8));
         for next in [None, Some(7), Some(6), Some(10), Some(11)] {
-            assert_eq!(next_of(&page(next), 7, 10), None, "{next:?}");
+            assert_eq!(next_position(&page(next), 7, 10), None, "{next:?}");
         }
     }
 }

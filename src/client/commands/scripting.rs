@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use gyre_cluster::topology::Databases;
+use gyre_cluster::topology::DatabaseRange;
 use gyre_protocol::{Reply, Resp, integer};
 use gyre_scripting::{ScriptCode, shebang};
 
@@ -23,12 +23,14 @@ pub async fn eval(cx: &CommandContext, args: &Arguments) -> CommandResult {
     }
     let source = match is_sha {
         true => sources::find(cx, args.get(1)).await?.ok_or(NO_SCRIPT)?,
-        false => sources::evaluated(cx, args.get(1)).await?,
+        false => sources::cache_evaluated(cx, args.get(1)).await?,
     };
     let header =
         shebang::script(source.text()).map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
-    let writes_nothing = header.flags.is_some_and(|flags| flags.contains(shebang::ScriptFlags::NO_WRITES));
-    Ok(scripts::run(cx, ScriptCode::Script(source), keys, arguments, is_read_only || writes_nothing).await)
+    let has_no_writes_flag =
+        header.flags.is_some_and(|flags| flags.contains(shebang::ScriptFlags::NO_WRITES));
+    Ok(scripts::run(cx, ScriptCode::Script(source), keys, arguments, is_read_only || has_no_writes_flag)
+        .await)
 }
 
 fn is_one_of(args: &Arguments, names: [&str; 2]) -> bool {
@@ -38,7 +40,7 @@ fn is_one_of(args: &Arguments, names: [&str; 2]) -> bool {
 /// Runs the command as a transaction of its own.
 pub async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
     let resp = cx.connection().map_or(Resp::Two, |connection| connection.session.borrow().settings.resp);
-    Rc::new(TransactionRequest::of(cx, resp, args.clone())).submit(cx).await
+    Rc::new(TransactionRequest::for_command(cx, resp, args.clone())).submit(cx).await
 }
 
 type ByteStrings = Vec<Vec<u8>>;
@@ -73,7 +75,7 @@ pub async fn exists(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// `SCRIPT FLUSH [ASYNC|SYNC]`, on all nodes.
 pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
     check_mode(args, "ERR SCRIPT FLUSH only support SYNC|ASYNC option")?;
-    cx.flush(Databases::one(SCRIPTS_DB)).await?;
+    cx.flush(DatabaseRange::single(SCRIPTS_DB)).await?;
     Ok(Reply::Ok)
 }
 

@@ -19,7 +19,7 @@ pub async fn get(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if record.kind(cx.now()).is_some() {
         return Err(CommandError::WRONG_TYPE);
     }
-    let token = CausalContext::of(&record).token(cluster(cx), KeyRef::new(cx.db(), key));
+    let token = CausalContext::of(&record).token(cluster_id(cx), KeyRef::new(cx.db(), key));
     Ok(Reply::Array(vec![Reply::text(token), Reply::Array(values(&record, cx.now()))]))
 }
 
@@ -43,19 +43,19 @@ fn values(record: &Record, now: UnixMillis) -> Vec<Reply> {
 
 /// Validates the context in argument 2 for the key in argument 1, and returns its binary form.
 fn context(cx: &CommandContext, args: &Arguments) -> Result<Vec<u8>, CommandError> {
-    Ok(context_of(cx, args.get(2), KeyRef::new(cx.db(), args.get(1)))?)
+    Ok(parse_context(cx, args.get(2), KeyRef::new(cx.db(), args.get(1)))?)
 }
 
 /// Converts `token`, which must have been issued for `key`, into the binary form of its context.
-pub fn context_of(cx: &CommandContext, token: &[u8], key: KeyRef<'_>) -> Result<Vec<u8>, BadContext> {
-    let context = CausalContext::of_token(token, cluster(cx), key)?;
+pub fn parse_context(cx: &CommandContext, token: &[u8], key: KeyRef<'_>) -> Result<Vec<u8>, BadContext> {
+    let context = CausalContext::from_token(token, cluster_id(cx), key)?;
     let mut bytes = Vec::new();
     context.encode(&mut bytes);
     Ok(bytes)
 }
 
 /// The ID of the cluster. A context is valid only in the cluster that issued it.
-pub fn cluster(cx: &CommandContext) -> u128 {
+pub fn cluster_id(cx: &CommandContext) -> u128 {
     cx.node().topology.load().as_ref().as_ref().map_or(0, |topology| topology.cluster_id)
 }
 

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_empties_it() {
+    fn reset_empties_the_log() {
         let log = log(2);
         assert_eq!(len(&log), Reply::Integer(2));
         assert_eq!(reset(&log), Reply::Ok);

@@ -7,7 +7,7 @@ use gyre_protocol::Reply;
 use gyre_storage::{ElementKind, ValueView};
 
 use crate::client::commands::args::{is, text_error};
-use crate::client::commands::elements::{read_collection, replace, reply};
+use crate::client::commands::collections::{read_collection, replace, reply};
 use crate::client::commands::records::Records;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
@@ -19,9 +19,9 @@ const LOOKUPS_AT_ONCE: usize = 512;
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`.
 pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let argv: Vec<&[u8]> = args.from(2).collect();
-    let mut sorting = SortOptions::parse(&argv, is(args.get(0), "sort"))?;
-    sorting.is_for_script = cx.is_scripted();
-    if let Some(option) = reading_option(&argv)
+    let mut options = SortOptions::parse(&argv, is(args.get(0), "sort"))?;
+    options.is_for_script = cx.is_scripted();
+    if let Some(option) = option_reading_other_keys(&argv)
         && let Some(user) = cx.restrictions()
         && !table::lookup(args.get(0)).is_some_and(|command| user.may_read_all(command, args.args()))
     {
@@ -30,11 +30,11 @@ pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
     }
     let source = read_collection(cx, args.get(1)).await?;
     let footprint = Footprint::default();
-    footprint.add_values(cx, sorting.lookups_bytes(&source))?;
-    let sorted = sorting.run(&source, &look_up(cx, sorting.lookups(&source), &footprint).await?)?;
-    footprint.add_values(cx, sorted.get_bytes())?;
+    footprint.add_values(cx, options.lookups_bytes(&source))?;
+    let sorted = options.run(&source, &look_up(cx, options.lookups(&source), &footprint).await?)?;
+    footprint.add_values(cx, sorted.get_options_bytes())?;
     let looked_up = look_up(cx, sorted.lookups(), &footprint).await?;
-    let Some(destination) = &sorting.store else { return Ok(reply(sorted.into_reply(looked_up))) };
+    let Some(destination) = &options.store else { return Ok(reply(sorted.into_reply(looked_up))) };
     let values = sorted.values(looked_up);
     // From here on, `replace` counts the values against the memory budget.
     drop(footprint);
@@ -46,7 +46,7 @@ pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// The first option that makes SORT read other keys, whose names are not known in advance.
-fn reading_option(args: &[&[u8]]) -> Option<&'static str> {
+fn option_reading_other_keys(args: &[&[u8]]) -> Option<&'static str> {
     let mut rest = args.iter();
     while let Some(option) = rest.next() {
         match () {

@@ -12,7 +12,7 @@ use gyre_storage::ElementKind;
 
 use crate::client::commands::args::{text_error, too_many_options};
 use crate::client::commands::blocking;
-use crate::client::commands::elements::{collection_of, read, write};
+use crate::client::commands::collections::{collection_of, read, write};
 use crate::client::commands::gather::gather;
 use crate::client::commands::records::Records;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
@@ -33,12 +33,12 @@ pub async fn run_with_key_argument(cx: &CommandContext, args: &Arguments) -> Com
 /// `XGROUP subcommand key …` and `XINFO subcommand key …`.
 pub async fn subcommand(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (container, name, key) = (args.get(0), args.get(1), args.get(2));
-    let full = [container, b"|", name].concat();
+    let full_name = [container, b"|", name].concat();
     let argv: Vec<&[u8]> = args.from(2).collect();
     let result = if container.eq_ignore_ascii_case(b"xinfo") {
-        read(cx, key, &full, &argv).await
+        read(cx, key, &full_name, &argv).await
     } else {
-        write(cx, key, &full, &argv).await
+        write(cx, key, &full_name, &argv).await
     };
     let is_option_error =
         |error: &CommandError| *error == CommandError::from(CollectionError::INVALID_OPTIONS);
@@ -48,22 +48,22 @@ pub async fn subcommand(cx: &CommandContext, args: &Arguments) -> CommandResult 
 /// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key … id …`.
 pub async fn xread(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let argv: Vec<&[u8]> = args.from(1).collect();
-    let reading = StreamReadRequest::parse(&argv, false)?;
+    let request = StreamReadRequest::parse(&argv, false)?;
     // `$` is resolved only once, so that every retry of a blocked client reads after the same entry.
-    let starts = inspect(cx, &reading, |stream, _, start| ReadStart::parse(stream, start)).await?;
-    wait(cx, args, &reading, async || read_once(cx, &reading, &starts).await).await
+    let starts = inspect(cx, &request, |stream, _, start| ReadStart::parse(stream, start)).await?;
+    wait(cx, args, &request, async || read_once(cx, &request, &starts).await).await
 }
 
 /// Calls `check_stream` for each stream of `request` with the stream, its key and its start ID, and collects
 /// the results.
 async fn inspect<T>(
     cx: &CommandContext,
-    reading: &StreamReadRequest<'_>,
+    request: &StreamReadRequest<'_>,
     check_stream: impl Fn(&KeyWriteSet, &[u8], &[u8]) -> Result<T, CollectionError>,
 ) -> Result<Vec<T>, CommandError> {
     let footprint = Footprint::default();
-    let records = Records::read(cx, reading.streams.iter().map(|(key, _)| *key), &footprint).await?;
-    let streams = records.iter().zip(&reading.streams);
+    let records = Records::read(cx, request.streams.iter().map(|(key, _)| *key), &footprint).await?;
+    let streams = records.iter().zip(&request.streams);
     streams
         .map(|(record, (key, start))| Ok(check_stream(&collection_of(record, cx.now()), key, start)?))
         .collect()
@@ -73,17 +73,17 @@ async fn inspect<T>(
 async fn wait(
     cx: &CommandContext,
     args: &Arguments,
-    reading: &StreamReadRequest<'_>,
+    request: &StreamReadRequest<'_>,
     attempt: impl AsyncFn() -> Result<Option<Reply>, CommandError>,
 ) -> CommandResult {
-    if cx.is_scripted() && reading.block_ms.is_some() {
-        let name = if reading.group.is_some() { "xreadgroup" } else { "xread" };
+    if cx.is_scripted() && request.block_ms.is_some() {
+        let name = if request.group.is_some() { "xreadgroup" } else { "xread" };
         return Err(text_error(format!("ERR {name} command is not allowed with BLOCK option from scripts")));
     }
-    let read = match reading.block_ms {
+    let read = match request.block_ms {
         None => attempt().await?,
         Some(ms) => {
-            let keys: Vec<&[u8]> = reading.streams.iter().map(|(key, _)| *key).collect();
+            let keys: Vec<&[u8]> = request.streams.iter().map(|(key, _)| *key).collect();
             let timeout = Some(Duration::from_millis(ms)).filter(|timeout| !timeout.is_zero());
             blocking::wait(cx, args, &keys, ElementKind::Stream, timeout, attempt).await?
         }
@@ -94,11 +94,11 @@ async fn wait(
 /// Reads the entries after `starts` without blocking; `None` if there are none.
 async fn read_once(
     cx: &CommandContext,
-    reading: &StreamReadRequest<'_>,
+    request: &StreamReadRequest<'_>,
     starts: &[ReadStart],
 ) -> Result<Option<Reply>, CommandError> {
-    let count = reading.count.to_string().into_bytes();
-    let (streams, footprint) = (reading.streams.iter().zip(starts), Footprint::default());
+    let count = request.count.to_string().into_bytes();
+    let (streams, footprint) = (request.streams.iter().zip(starts), Footprint::default());
     let found = gather(streams, async |((key, _), start)| {
         let entries = read(cx, key, b"xread", &[&start.text(), &count]).await?;
         footprint.add_value(cx, entries.memory_bytes())?;
@@ -110,26 +110,26 @@ async fn read_once(
 /// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id …`.
 pub async fn xreadgroup(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let argv: Vec<&[u8]> = args.from(1).collect();
-    let reading = StreamReadRequest::parse(&argv, true)?;
-    let (group, _) = reading.group.ok_or(CommandError::SYNTAX)?;
-    if reading.streams.len() > 1 {
+    let request = StreamReadRequest::parse(&argv, true)?;
+    let (group, _) = request.group.ok_or(CommandError::SYNTAX)?;
+    if request.streams.len() > 1 {
         // Validate all streams first, so that nothing is delivered if one of them is rejected.
-        inspect(cx, &reading, |stream, key, start| check_group_read(stream, key, group, start)).await?;
+        inspect(cx, &request, |stream, key, start| check_group_read(stream, key, group, start)).await?;
     }
-    wait(cx, args, &reading, async || deliver_once(cx, &reading).await).await
+    wait(cx, args, &request, async || deliver_once(cx, &request).await).await
 }
 
 /// Delivers the available entries to the group's consumer without blocking; `None` if there are none.
 async fn deliver_once(
     cx: &CommandContext,
-    reading: &StreamReadRequest<'_>,
+    request: &StreamReadRequest<'_>,
 ) -> Result<Option<Reply>, CommandError> {
-    let (group, consumer) = reading.group.ok_or(CommandError::SYNTAX)?;
-    let count = reading.count.to_string().into_bytes();
-    let acknowledged: &[u8] = if reading.is_noack { b"noack" } else { b"ack" };
+    let (group, consumer) = request.group.ok_or(CommandError::SYNTAX)?;
+    let count = request.count.to_string().into_bytes();
+    let ack_mode: &[u8] = if request.is_noack { b"noack" } else { b"ack" };
     let (mut found, footprint) = (Vec::new(), Footprint::default());
-    for (key, start) in &reading.streams {
-        let args = [key, group, consumer, &count, acknowledged, start];
+    for (key, start) in &request.streams {
+        let args = [key, group, consumer, &count, ack_mode, start];
         let entries = write(cx, key, b"xreadgroup", &args).await?;
         // New entries (`>`) are delivered only once, so the memory budget must not reject a reply that
         // contains them.

@@ -30,7 +30,7 @@ pub async fn set(cx: &CommandContext, args: &Arguments) -> CommandResult {
             Ok(Reply::Ok)
         }
         SetOptions { condition, expiry, get } => {
-            rmw(cx, key, Rmw::Set { value, form: None, condition, expiry, get }).await
+            rmw(cx, key, Rmw::Set { value, encoding: None, condition, expiry, get }).await
         }
     }
 }
@@ -39,7 +39,7 @@ pub async fn set(cx: &CommandContext, args: &Arguments) -> CommandResult {
 pub async fn setnx(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let set = Rmw::Set {
         value: args.get(2),
-        form: None,
+        encoding: None,
         condition: SetCondition::Nx,
         expiry: ExpiryChange::Clear,
         get: false,
@@ -63,7 +63,7 @@ pub async fn setex(
 pub async fn getset(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let set = Rmw::Set {
         value: args.get(2),
-        form: None,
+        encoding: None,
         condition: SetCondition::Always,
         expiry: ExpiryChange::Clear,
         get: true,

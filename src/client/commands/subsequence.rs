@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_in_common_is_empty() {
+    fn strings_without_common_bytes_have_an_empty_subsequence() {
         for (first, second) in [("", ""), ("", "a"), ("abc", ""), ("abc", "xyz")] {
             assert_eq!(longest_common(first.as_bytes(), second.as_bytes()), CommonSubsequence::default());
         }

@@ -68,7 +68,7 @@ impl Client {
     fn info(&mut self, sections: &str) -> String {
         let selected =
             info::sections::selected(&sections.split_whitespace().map(str::as_bytes).collect::<Vec<_>>());
-        match self.run_immediately(|cx| info::text_of(cx, &selected, &[])) {
+        match self.run_immediately(|cx| info::render(cx, &selected, &[])) {
             Reply::Verbatim { text, .. } => String::from_utf8(text).unwrap(),
             other => panic!("not a text reply: {other:?}"),
         }

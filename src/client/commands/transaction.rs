@@ -25,13 +25,13 @@ pub fn multi(settings: &mut SessionSettings) -> CommandResult {
 /// `DISCARD`: drops the queued commands, and unwatches all keys.
 pub fn discard(settings: &mut SessionSettings) -> CommandResult {
     settings.multi.take().ok_or(CommandError::text("ERR DISCARD without MULTI"))?;
-    settings.watched = 0;
+    settings.watched_count = 0;
     Ok(Reply::Ok)
 }
 
 /// `UNWATCH`.
 pub fn unwatch(settings: &mut SessionSettings) -> Reply {
-    settings.watched = 0;
+    settings.watched_count = 0;
     Reply::Ok
 }
 
@@ -41,15 +41,15 @@ pub async fn watch(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if connection.session.borrow().settings.multi.is_some() {
         return Err(CommandError::text("ERR WATCH inside MULTI is not allowed"));
     }
-    let mut new: HashSet<&[u8]> = args.from(1).collect();
+    let mut new_keys: HashSet<&[u8]> = args.from(1).collect();
     for watched in connection.session.borrow().queue.watched.iter().filter(|watched| watched.db == cx.db()) {
-        new.remove(&watched.key[..]);
+        new_keys.remove(&watched.key[..]);
     }
-    for key in args.from(1).filter(|key| new.remove(key)) {
+    for key in args.from(1).filter(|key| new_keys.remove(key)) {
         let record = cx.read_for_digest(cx.db(), key).await?;
         let session = &mut *connection.session.borrow_mut();
         session.queue.watched.push(WatchedKey::new(cx.db(), key, &record, cx.now()));
-        session.settings.watched = session.queue.watched.len();
+        session.settings.watched_count = session.queue.watched.len();
     }
     Ok(Reply::Ok)
 }
@@ -59,11 +59,11 @@ pub async fn exec(cx: &CommandContext) -> CommandResult {
     let Some(connection) = cx.connection() else { return Ok(Reply::Null) };
     let (executing, resp) = {
         let session = &mut *connection.session.borrow_mut();
-        if session.executing.is_some() {
-            session.settings.watched = 0;
+        if session.running_exec.is_some() {
+            session.settings.watched_count = 0;
             session.entry.publish_settings(&session.settings);
         }
-        (session.executing.take(), session.settings.resp)
+        (session.running_exec.take(), session.settings.resp)
     };
     match executing {
         None => Err(CommandError::text("ERR EXEC without MULTI")),
@@ -80,7 +80,7 @@ pub async fn exec(cx: &CommandContext) -> CommandResult {
                 is_exec: true,
                 watched,
                 commands,
-                ..TransactionRequest::of(cx, resp, Arguments::default())
+                ..TransactionRequest::for_command(cx, resp, Arguments::default())
             };
             Ok(Rc::new(txn).submit(cx).await)
         }

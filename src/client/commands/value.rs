@@ -6,7 +6,7 @@ use gyre_cluster::rmw::{Rmw, RmwReply};
 use gyre_protocol::Reply;
 use gyre_storage::{ChunkedString, ElementKind, Elements, Record, UnixMillis, ValueView};
 
-use crate::client::commands::{CommandContext, CommandError, CommandResult, elements};
+use crate::client::commands::{CommandContext, CommandError, CommandResult, collections};
 
 /// The string in `record` at `now`, with a counter as decimal text. Returns `None` if the key does not exist,
 /// and a `WRONGTYPE` error if it holds a collection.
@@ -22,7 +22,7 @@ pub fn string_len(record: &Record, now: UnixMillis) -> usize {
 }
 
 /// The size in bytes of the value that a client would read from `record` at `now`.
-pub fn size_of(record: &Record, now: UnixMillis) -> usize {
+pub fn value_bytes(record: &Record, now: UnixMillis) -> usize {
     match record.view(now) {
         None => 0,
         Some(ValueView::Bytes(bytes)) => bytes.len(),
@@ -74,7 +74,7 @@ pub async fn rmw(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> CommandResult
         RmwReply::Nil => Reply::Null,
         RmwReply::Integer(number) => Reply::Integer(number),
         RmwReply::Bytes(bytes) => Reply::Bulk(bytes),
-        results @ RmwReply::Replies(_) => elements::reply(elements::single_result(results)?),
+        results @ RmwReply::Replies(_) => collections::reply(collections::single_result(results)?),
     })
 }
 

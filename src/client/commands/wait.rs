@@ -23,7 +23,7 @@ const OPTIONAL_REFRESH_MAX: Duration = Duration::from_millis(10);
 /// returns how many do. This node counts if it is a replica, whereas Redis does not count its master.
 pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let wanted = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
-    let time_limit = timeout(args.get(2))?;
+    let time_limit = parse_timeout(args.get(2))?;
     let acked = acknowledged(cx, usize::try_from(wanted).unwrap_or(0), time_limit).await;
     Ok(Reply::count(acked))
 }
@@ -39,7 +39,7 @@ pub async fn waitaof(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let wanted = integer(args.get(2))
         .and_then(|replicas| usize::try_from(replicas).ok())
         .ok_or(CommandError::text("ERR value is out of range, must be positive"))?;
-    let time_limit = timeout(args.get(3))?;
+    let time_limit = parse_timeout(args.get(3))?;
     let replicas = match cx.node().config.load().appendfsync {
         FsyncPolicy::Always => acknowledged(cx, wanted.saturating_add(1), time_limit).await.saturating_sub(1),
         FsyncPolicy::EverySecond | FsyncPolicy::No => 0,
@@ -49,7 +49,7 @@ pub async fn waitaof(cx: &CommandContext, args: &Arguments) -> CommandResult {
 }
 
 /// Parses a timeout in milliseconds. Returns `None` for 0, which means no limit.
-fn timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
+fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
     let millis = integer(text).ok_or(CommandError::text("ERR timeout is not an integer or out of range"))?;
     let millis = u64::try_from(millis).map_err(|_| CommandError::text("ERR timeout is negative"))?;
     Ok((millis > 0).then(|| Duration::from_millis(millis)))
@@ -66,9 +66,9 @@ async fn acknowledged(cx: &CommandContext, wanted: usize, time_limit: Option<Dur
     let Some(own) = cx.connection().filter(|_| !has_uncommitted) else { return 0 };
     let ack_timeout = Duration::from_millis(cx.node().config.load().request_timeout_ms.saturating_mul(2));
     let deadline = Instant::now() + time_limit.unwrap_or(ack_timeout).min(ack_timeout);
-    let count = || own.session.borrow().acknowledgements.count().unwrap_or_else(|| live_replicas(cx));
-    let _blocked = (count() < wanted).then(|| cx.shared().block());
-    let ledgers = own.session.borrow().acknowledgements.ledgers();
+    let count = || own.session.borrow().acknowledgments.count().unwrap_or_else(|| live_replicas(cx));
+    let _blocked = (count() < wanted).then(|| cx.shared().count_blocked_client());
+    let ledgers = own.session.borrow().acknowledgments.ledgers();
     join_all(ledgers.into_iter().map(|ledger| timeout_at(deadline, poll(cx, &own, ledger, wanted)))).await;
     while count() < wanted && Instant::now() < deadline && !own.is_closed() {
         let _ = timeout_at(deadline, sleep(POLL_MAX)).await;
@@ -79,12 +79,12 @@ async fn acknowledged(cx: &CommandContext, wanted: usize, time_limit: Option<Dur
 /// Refreshes the receipts that `connection` has from `ledger`, until they count `wanted` replicas or are
 /// final. Each ledger is polled separately, so that an unresponsive node does not delay the others.
 async fn poll(cx: &CommandContext, connection: &Connection, ledger: LedgerId, wanted: usize) {
-    let pending = || connection.session.borrow().acknowledgements.of_ledger(ledger);
+    let pending = || connection.session.borrow().acknowledgments.of_ledger(ledger);
     let is_enough = || pending().count().is_none_or(|acked| acked >= wanted);
     let refresh = async || {
         let receipts = pending();
         if let Some(refreshed) = rpc::refresh_receipts(cx.worker(), ledger, &receipts).await {
-            connection.session.borrow_mut().acknowledgements.replace(&receipts, &refreshed);
+            connection.session.borrow_mut().acknowledgments.replace(&receipts, &refreshed);
         }
     };
     if is_enough() {
@@ -115,9 +115,12 @@ mod tests {
 
     #[test]
     fn timeouts_are_whole_milliseconds_and_zero_is_none() {
-        assert_eq!(timeout(b"250"), Ok(Some(Duration::from_millis(250))));
-        assert_eq!(timeout(b"0"), Ok(None));
-        assert_eq!(timeout(b"-1"), Err(CommandError::text("ERR timeout is negative")));
-        assert_eq!(timeout(b"a"), Err(CommandError::text("ERR timeout is not an integer or out of range")));
+        assert_eq!(parse_timeout(b"250"), Ok(Some(Duration::from_millis(250))));
+        assert_eq!(parse_timeout(b"0"), Ok(None));
+        assert_eq!(parse_timeout(b"-1"), Err(CommandError::text("ERR timeout is negative")));
+        assert_eq!(
+            parse_timeout(b"a"),
+            Err(CommandError::text("ERR timeout is not an integer or out of range"))
+        );
     }
 }

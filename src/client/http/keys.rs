@@ -17,8 +17,8 @@ use super::problem::Problem;
 use super::request::{self, Precondition, QueryParams};
 use super::{Caller, HttpResponse, ok_response};
 use crate::client::access::MAX_DATA_EXCEEDED;
-use crate::client::commands::scan::{RING_END, next_of};
-use crate::client::commands::siblings::{cluster, context_of};
+use crate::client::commands::scan::{RING_END, next_position};
+use crate::client::commands::siblings::{cluster_id, parse_context};
 use crate::client::commands::{CommandContext, CommandError};
 use crate::client::footprint::OUT_OF_MEMORY;
 
@@ -35,7 +35,7 @@ impl Caller<'_> {
     fn parse_and_authorize<B>(
         &self,
         request: &Request<B>,
-        names: &[&str],
+        allowed_names: &[&str],
         command: &[&[u8]],
     ) -> Result<(CommandContext, QueryParams), Problem> {
         let (worker, connections) = (&self.session.worker, &self.session.connections);
@@ -43,7 +43,8 @@ impl Caller<'_> {
         if !node.is_bootstrapped() {
             return Err(Problem::bootstrapping(&node.control.load().bootstrap_wait_reason));
         }
-        let params = QueryParams::parse(request.uri().query(), names, config.levels(), config.databases)?;
+        let params =
+            QueryParams::parse(request.uri().query(), allowed_names, config.levels(), config.databases)?;
         self.authorize_with(&params, command)?;
         let cx =
             CommandContext::without_connection(worker.clone(), connections.clone(), params.db, params.levels);
@@ -71,7 +72,7 @@ pub async fn list_keys<B>(caller: &Caller<'_>, request: &Request<B>) -> Result<H
     for _ in 0..SCANS_MAX {
         let Some(start) = next_cursor.filter(|_| keys.len() < params.keys_max) else { break };
         let page = cx.scan(params.db, start, RING_END, params.keys_max).await?;
-        next_cursor = next_of(&page, start, RING_END);
+        next_cursor = next_position(&page, start, RING_END);
         let (now, names) = (cx.now(), page.keys.into_iter());
         let live = names.filter(|key| key.expiry.is_none_or(|at| at > now)).map(|key| key.name);
         let encoded = |name: Vec<u8>| percent_encode(&name, NON_ALPHANUMERIC).to_string();
@@ -107,7 +108,7 @@ async fn get<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Result
         [ref sibling] => value_response(&cx, request, &record, sibling)?,
         ref all => caller.authorize(&[b"vc.get", key]).and_then(|()| siblings_response(&cx, all))?,
     };
-    let context = CausalContext::of(&record).token(cluster(&cx), KeyRef::new(params.db, key));
+    let context = CausalContext::of(&record).token(cluster_id(&cx), KeyRef::new(params.db, key));
     response.headers_mut().insert(CONTEXT_HEADER, header_value(context)?);
     Ok(response)
 }
@@ -156,25 +157,28 @@ fn siblings_response(cx: &CommandContext, siblings: &[LiveSibling<'_>]) -> Resul
 }
 
 async fn put(caller: &Caller<'_>, request: Request<Incoming>, key: &[u8]) -> Result<HttpResponse, Problem> {
-    let name: &[u8] = if request.headers().contains_key(CONTEXT_HEADER) { b"vc.set" } else { b"set" };
-    let (cx, params) =
-        caller.parse_and_authorize(&request, &["consistency", "mode", "db", "ttl", "px"], &[name, key])?;
+    let command_name: &[u8] = if request.headers().contains_key(CONTEXT_HEADER) { b"vc.set" } else { b"set" };
+    let (cx, params) = caller.parse_and_authorize(
+        &request,
+        &["consistency", "mode", "db", "ttl", "px"],
+        &[command_name, key],
+    )?;
     reject_forms(&request)?;
     if request.headers().contains_key(header::CONTENT_RANGE) {
         return Err(Problem::bad_request("Content-Range is not supported: send the whole value"));
     }
     let condition = request::precondition(request.headers())?;
     let context = context(&cx, &request, condition, params.db, key)?;
-    let value = body(&cx, request).await?;
+    let value = read_body(&cx, request).await?;
     // The user's ACL rules may have changed during the upload.
-    caller.authorize_with(&params, &[name, key])?;
+    caller.authorize_with(&params, &[command_name, key])?;
     if cx.node().is_over_limit.load(Ordering::Relaxed) {
         return Err(Problem::new(StatusCode::INSUFFICIENT_STORAGE, MAX_DATA_EXCEEDED));
     }
     let expiry = params.expiry(cx.now())?;
     let set = |condition| {
         let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
-        Rmw::Set { value: &value, form: None, condition, expiry, get: false }
+        Rmw::Set { value: &value, encoding: None, condition, expiry, get: false }
     };
     let rmw = match (&context, condition) {
         (Some(context), _) => Rmw::SetSibling { context, value: &value, expiry },
@@ -193,8 +197,9 @@ async fn put(caller: &Caller<'_>, request: Request<Incoming>, key: &[u8]) -> Res
 }
 
 async fn delete<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Result<HttpResponse, Problem> {
-    let name: &[u8] = if request.headers().contains_key(CONTEXT_HEADER) { b"vc.del" } else { b"del" };
-    let (cx, params) = caller.parse_and_authorize(request, &["consistency", "mode", "db"], &[name, key])?;
+    let command_name: &[u8] = if request.headers().contains_key(CONTEXT_HEADER) { b"vc.del" } else { b"del" };
+    let (cx, params) =
+        caller.parse_and_authorize(request, &["consistency", "mode", "db"], &[command_name, key])?;
     let condition = request::precondition(request.headers())?;
     let context = context(&cx, request, condition, params.db, key)?;
     let rmw = match (&context, condition) {
@@ -230,7 +235,7 @@ fn context<B>(
             Err(Problem::bad_request("Gyre-Context cannot be combined with If-Match or If-None-Match"))
         }
         Some(token) => {
-            Ok(Some(context_of(cx, token.as_bytes(), KeyRef::new(db, key)).map_err(CommandError::from)?))
+            Ok(Some(parse_context(cx, token.as_bytes(), KeyRef::new(db, key)).map_err(CommandError::from)?))
         }
         None => Ok(None),
     }
@@ -254,7 +259,7 @@ fn reject_forms<B>(request: &Request<B>) -> Result<(), Problem> {
 }
 
 /// Receives the body, which draws on the node's memory budget as it arrives.
-async fn body(cx: &CommandContext, request: Request<Incoming>) -> Result<Bytes, Problem> {
+async fn read_body(cx: &CommandContext, request: Request<Incoming>) -> Result<Bytes, Problem> {
     let bytes_max = cx.string_bytes_max();
     let too_long = || {
         let detail = format!("the value exceeds {bytes_max} bytes (proto-max-bulk-len)");

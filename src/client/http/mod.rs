@@ -29,9 +29,9 @@ use tokio::sync::Mutex;
 use tokio_io_timeout::TimeoutStream;
 
 use self::problem::Problem;
-use crate::client::access::users_unknown_reason;
+use crate::client::access::users_not_loaded_reason;
 use crate::client::acl::log::AclViolation;
-use crate::client::acl::{CommandOrigin, DEFAULT, UserId, authorize};
+use crate::client::acl::{CommandOrigin, DEFAULT_USER_NAME, UserId, authorize};
 use crate::client::commands::Arguments;
 use crate::client::connections::Connections;
 use crate::client::health::{self, Health, HealthState};
@@ -80,7 +80,7 @@ struct HttpSession {
     worker: Rc<Worker>,
     connections: Rc<Connections>,
     client_ip: IpAddr,
-    exposition: MetricsRenderer,
+    render_metrics: MetricsRenderer,
 }
 
 /// Serves `stream` until its client disconnects.
@@ -89,9 +89,9 @@ pub async fn serve(
     connections: Rc<Connections>,
     (stream, client_addr): (NetStream, SocketAddr),
     _permit: ClientPermit,
-    exposition: MetricsRenderer,
+    render_metrics: MetricsRenderer,
 ) {
-    let session = Rc::new(HttpSession { worker, connections, client_ip: client_addr.ip(), exposition });
+    let session = Rc::new(HttpSession { worker, connections, client_ip: client_addr.ip(), render_metrics });
     let service = service_fn(|request| {
         let session = Rc::clone(&session);
         async move { Ok::<_, Infallible>(session.respond(request).await) }
@@ -168,11 +168,11 @@ impl HttpSession {
     /// Renders on the blocking pool, so that the worker's clients are not delayed. Scrapes run one at a time,
     /// because they need no authentication and share that pool with disk reads.
     async fn metrics(&self) -> HttpResponse {
-        let exposition = Arc::clone(&self.exposition);
+        let render_metrics = Arc::clone(&self.render_metrics);
         let guard = Arc::clone(&self.connections.http.render_lock).lock_owned().await;
         let render = move || {
             let _guard = guard;
-            exposition()
+            render_metrics()
         };
         let rendered = tokio::task::spawn_blocking(render).await;
         ok_response(prometheus::TEXT_FORMAT, rendered.unwrap_or_default())
@@ -193,12 +193,13 @@ impl HttpSession {
         }
         let users = &self.connections.shared.users;
         if !users.are_known() {
-            return Err(Problem::unavailable(users_unknown_reason(self.worker.node())));
+            return Err(Problem::unavailable(users_not_loaded_reason(self.worker.node())));
         }
         let user = match request.headers().get(header::AUTHORIZATION) {
             None => users.anonymous(&config),
             Some(header) => {
-                let (name, password) = request::credentials(header).unwrap_or((DEFAULT.to_vec(), Vec::new()));
+                let (name, password) =
+                    request::credentials(header).unwrap_or((DEFAULT_USER_NAME.to_vec(), Vec::new()));
                 let user = users.log_in(&name, &password, &config);
                 if user.is_none() {
                     let entry = AclViolation::failed_login(
@@ -254,8 +255,8 @@ impl Caller<'_> {
     }
 }
 
-fn require_method(method: &Method, allowed: &[Method], names: &'static str) -> Result<(), Problem> {
-    if allowed.contains(method) { Ok(()) } else { Err(Problem::method_not_allowed(names)) }
+fn require_method(method: &Method, allowed: &[Method], allow_header: &'static str) -> Result<(), Problem> {
+    if allowed.contains(method) { Ok(()) } else { Err(Problem::method_not_allowed(allow_header)) }
 }
 
 fn healthz(Health { state, reason, .. }: &Health) -> HttpResponse {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use gyre_cluster::level::Quorums;
+use gyre_cluster::level::QuorumMode;
 use gyre_cluster::message::Levels;
 use gyre_storage::{Hlc, UnixMillis, Version};
 use hyper::HeaderMap;
@@ -13,7 +13,7 @@ use hyper::header::{self, HeaderName, HeaderValue};
 use percent_encoding::percent_decode;
 
 use super::problem::Problem;
-use crate::client::acl::DEFAULT;
+use crate::client::acl::DEFAULT_USER_NAME;
 use crate::client::commands::args::{is, parse_level};
 
 /// The maximum and the default number of keys in a page.
@@ -51,7 +51,7 @@ impl QueryParams {
     /// consistency levels.
     pub fn parse(
         query: Option<&str>,
-        names: &[&str],
+        allowed_names: &[&str],
         levels: Levels,
         databases: usize,
     ) -> Result<QueryParams, Problem> {
@@ -64,10 +64,10 @@ impl QueryParams {
             let value = value.replace('+', " ");
             let value = percent_decoded(&value);
             let text = std::str::from_utf8(&value).unwrap_or_default();
-            if !names.contains(&name) {
+            if !allowed_names.contains(&name) {
                 return Err(Problem::bad_request(format!(
                     "unknown parameter {name}; expected one of: {}",
-                    names.join(", ")
+                    allowed_names.join(", ")
                 )));
             }
             params
@@ -84,8 +84,8 @@ impl QueryParams {
                 (self.levels.read, self.levels.write) = (level, level);
             }
             "mode" => {
-                let modes = [Quorums::Sloppy, Quorums::Strict];
-                self.levels.quorums = modes.into_iter().find(|mode| is(value, mode.name()))?;
+                let modes = [QuorumMode::Sloppy, QuorumMode::Strict];
+                self.levels.quorum_mode = modes.into_iter().find(|mode| is(value, mode.name()))?;
             }
             "db" => self.db = text.parse().ok().filter(|db| usize::from(*db) < self.databases)?,
             "ttl" => self.ttl_ms = Some(text.parse::<u64>().ok().filter(|&ttl| ttl > 0)?.checked_mul(1_000)?),
@@ -189,11 +189,11 @@ pub fn credentials(header: &HeaderValue) -> Option<(Vec<u8>, Vec<u8>)> {
     let (scheme, token) = header.split_at(header.iter().position(|&byte| byte == b' ')?);
     let token = token.trim_ascii();
     if scheme.eq_ignore_ascii_case(b"bearer") {
-        return Some((DEFAULT.to_vec(), token.to_vec()));
+        return Some((DEFAULT_USER_NAME.to_vec(), token.to_vec()));
     }
     let pair = BASE64_STANDARD.decode(token).ok().filter(|_| scheme.eq_ignore_ascii_case(b"basic"))?;
     let (name, password) = pair.split_at(pair.iter().position(|&byte| byte == b':')?);
-    let name = if name.is_empty() { DEFAULT } else { name };
+    let name = if name.is_empty() { DEFAULT_USER_NAME } else { name };
     Some((name.to_vec(), password.get(1..)?.to_vec()))
 }
 
@@ -214,7 +214,7 @@ mod tests {
         let params =
             parse("consistency=quorum&mode=strict&db=3&ttl=2&prefix=a%00%ff%2B+&cursor=7&limit=5").unwrap();
         let levels =
-            Levels { read: Consistency::Quorum, write: Consistency::Quorum, quorums: Quorums::Strict };
+            Levels { read: Consistency::Quorum, write: Consistency::Quorum, quorum_mode: QuorumMode::Strict };
         let prefix = b"a\0\xff+ ".to_vec();
         let expected =
             QueryParams { db: 3, databases: 16, levels, ttl_ms: Some(2_000), prefix, cursor: 7, keys_max: 5 };

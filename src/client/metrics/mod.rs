@@ -57,7 +57,7 @@ pub struct Metrics {
     errors: Mutex<BTreeMap<String, u64>>,
     /// The spikes that LATENCY reports.
     pub latency: LatencyMonitor,
-    reset: Mutex<Baseline>,
+    reset_baseline: Mutex<Baseline>,
     /// When the rates were last computed (in milliseconds), the totals at that time, and the rates.
     rates: Mutex<(u64, ClientTotals, ClientRates)>,
 }
@@ -205,7 +205,7 @@ impl Metrics {
             per_worker: (0..workers).map(|_| new_counters()).collect(),
             errors: Mutex::default(),
             latency: LatencyMonitor::default(),
-            reset: Mutex::default(),
+            reset_baseline: Mutex::default(),
             rates: Mutex::default(),
         }
     }
@@ -255,11 +255,15 @@ impl Metrics {
 
     /// The commands that were called or rejected since the last CONFIG RESETSTAT, sorted by name.
     pub fn commands(&self) -> Vec<CommandStats> {
-        let reset = self.reset.lock();
-        let now = self.commands_since_start();
-        let mut changed: Vec<CommandStats> = match reset.commands.is_empty() {
-            true => now,
-            false => now.iter().zip(&reset.commands).map(|(now, earlier)| now.since(earlier)).collect(),
+        let baseline = self.reset_baseline.lock();
+        let current = self.commands_since_start();
+        let mut changed: Vec<CommandStats> = match baseline.commands.is_empty() {
+            true => current,
+            false => current
+                .iter()
+                .zip(&baseline.commands)
+                .map(|(current, earlier)| current.since(earlier))
+                .collect(),
         };
         changed.retain(|command| command.calls + command.rejected > 0);
         changed.sort_unstable_by_key(|command| command.name);
@@ -268,20 +272,23 @@ impl Metrics {
 
     /// Sums since the last CONFIG RESETSTAT.
     pub fn totals(&self) -> ClientTotals {
-        let (now, earlier) = (self.totals_since_start(), self.reset.lock().totals);
+        let (current, earlier) = (self.totals_since_start(), self.reset_baseline.lock().totals);
         ClientTotals {
-            commands: now.commands.saturating_sub(earlier.commands),
-            bytes_in: now.bytes_in.saturating_sub(earlier.bytes_in),
-            bytes_out: now.bytes_out.saturating_sub(earlier.bytes_out),
-            hits: now.hits.saturating_sub(earlier.hits),
-            misses: now.misses.saturating_sub(earlier.misses),
+            commands: current.commands.saturating_sub(earlier.commands),
+            bytes_in: current.bytes_in.saturating_sub(earlier.bytes_in),
+            bytes_out: current.bytes_out.saturating_sub(earlier.bytes_out),
+            hits: current.hits.saturating_sub(earlier.hits),
+            misses: current.misses.saturating_sub(earlier.misses),
         }
     }
 
     /// The numbers of expired and of evicted keys since the last CONFIG RESETSTAT.
     pub fn expired_and_evicted(&self, ControlStatus { sweep, eviction, .. }: &ControlStatus) -> (u64, u64) {
-        let reset = self.reset.lock();
-        (sweep.swept.saturating_sub(reset.expired_keys), eviction.evicted.saturating_sub(reset.evicted_keys))
+        let baseline = self.reset_baseline.lock();
+        (
+            sweep.swept.saturating_sub(baseline.expired_keys),
+            eviction.evicted.saturating_sub(baseline.evicted_keys),
+        )
     }
 
     /// The average rates since they were last computed. They are recomputed at most once a second. `now_ms`
@@ -293,25 +300,26 @@ impl Metrics {
         if elapsed_ms < RATE_INTERVAL_MS_MIN {
             return rates;
         }
-        let now = self.totals_since_start();
-        let rate = |now: u64, earlier: u64| now.saturating_sub(earlier).saturating_mul(1000) / elapsed_ms;
+        let current = self.totals_since_start();
+        let rate =
+            |current: u64, earlier: u64| current.saturating_sub(earlier).saturating_mul(1000) / elapsed_ms;
         let rates = ClientRates {
-            commands: rate(now.commands, earlier.commands),
-            bytes_in: rate(now.bytes_in, earlier.bytes_in),
-            bytes_out: rate(now.bytes_out, earlier.bytes_out),
+            commands: rate(current.commands, earlier.commands),
+            bytes_in: rate(current.bytes_in, earlier.bytes_in),
+            bytes_out: rate(current.bytes_out, earlier.bytes_out),
         };
-        *last = (now_ms, now, rates);
+        *last = (now_ms, current, rates);
         rates
     }
 
     /// CONFIG RESETSTAT: makes the current values the new baseline. `status` provides the expiry and eviction
     /// counts.
-    pub fn reset(&self, status: &ControlStatus) {
-        let mut reset = self.reset.lock();
-        reset.commands = self.commands_since_start();
-        reset.totals = self.totals_since_start();
-        reset.expired_keys = status.sweep.swept;
-        reset.evicted_keys = status.eviction.evicted;
+    pub fn reset_baseline(&self, status: &ControlStatus) {
+        let mut baseline = self.reset_baseline.lock();
+        baseline.commands = self.commands_since_start();
+        baseline.totals = self.totals_since_start();
+        baseline.expired_keys = status.sweep.swept;
+        baseline.evicted_keys = status.eviction.evicted;
         self.errors.lock().clear();
     }
 
@@ -408,7 +416,7 @@ mod tests {
         let worker = metrics.worker(0);
         worker.record(command("get"), 10);
         metrics.count_error("WRONGTYPE Operation against …");
-        metrics.reset(&ControlStatus::default());
+        metrics.reset_baseline(&ControlStatus::default());
         assert!(metrics.commands().is_empty() && metrics.errors().is_empty());
         assert_eq!(metrics.totals(), ClientTotals::default());
         worker.record(command("get"), 20);

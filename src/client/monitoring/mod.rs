@@ -22,7 +22,7 @@ use crate::client::{rpc, table, transaction_request};
 use crate::worker::Worker;
 
 /// The first argument of every monitoring RPC. The second is one of the next three constants.
-pub const MONITORING_RPC: &[u8] = b"see";
+pub const MONITORING_RPC: &[u8] = b"monitoring";
 const REPORT_REQUEST: &[u8] = b"report";
 /// Followed by the RESP version of the reply, and the command to run.
 const COMMAND_REQUEST: &[u8] = b"command";
@@ -92,7 +92,7 @@ pub async fn handle_request(
     );
     match request.arg(1) {
         REPORT_REQUEST => serde_json::to_vec(&report::NodeReport::collect(&cx).await).unwrap_or_default(),
-        LINES_REQUEST => cx.shared().monitors.take(request.arg(2), cx.node()),
+        LINES_REQUEST => cx.shared().monitors.take_lines(request.arg(2), cx.node()),
         COMMAND_REQUEST => {
             let resp = if request.arg(2) == b"3" { Resp::Three } else { Resp::Two };
             let (command, mut out) = (request.from(3).to_owned(), Vec::new());

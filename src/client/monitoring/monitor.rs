@@ -46,7 +46,7 @@ struct MonitorBuffer {
 
 impl Monitors {
     /// Removes and returns the RESP-encoded lines that were buffered for `monitor_id` since its last poll.
-    pub(super) fn take(&self, monitor_id: &[u8], node: &Node) -> Vec<u8> {
+    pub(super) fn take_lines(&self, monitor_id: &[u8], node: &Node) -> Vec<u8> {
         let MonitorBuffer { mut lines, dropped, .. } = self.swap_buffer(monitor_id, node.now().mono);
         if dropped > 0 {
             let note = format!("({dropped} commands not shown)");
@@ -82,12 +82,12 @@ impl Monitors {
 pub async fn monitor(cx: &CommandContext) -> CommandResult {
     let monitor_id = rand::random();
     let current_id = cx.with_immediate_context(|cx| {
-        let current_id = *cx.settings.monitor.get_or_insert(monitor_id);
+        let current_id = *cx.settings.monitor_id.get_or_insert(monitor_id);
         cx.client.publish_settings(cx.settings);
         current_id
     });
     if current_id == Some(monitor_id) {
-        fetch(cx, monitor_id).await;
+        fetch_lines(cx, monitor_id).await;
         tokio::task::spawn_local(stream_lines(cx.copy(), monitor_id));
     }
     Ok(Reply::Ok)
@@ -97,10 +97,10 @@ pub async fn monitor(cx: &CommandContext) -> CommandResult {
 async fn stream_lines(cx: CommandContext, monitor_id: u64) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let lines = fetch(&cx, monitor_id).await;
+        let lines = fetch_lines(&cx, monitor_id).await;
         let connection = cx
             .connection()
-            .filter(|candidate| candidate.session.borrow().settings.monitor == Some(monitor_id));
+            .filter(|candidate| candidate.session.borrow().settings.monitor_id == Some(monitor_id));
         let Some(connection) = connection else { return };
         let request: Arguments = ["monitor"].into_iter().collect();
         let user = connection.session.borrow().settings.user.id;
@@ -115,7 +115,7 @@ async fn stream_lines(cx: CommandContext, monitor_id: u64) {
 }
 
 /// Polls all nodes for their buffered lines, and returns them sorted by timestamp.
-async fn fetch(cx: &CommandContext, monitor_id: u64) -> Vec<u8> {
+async fn fetch_lines(cx: &CommandContext, monitor_id: u64) -> Vec<u8> {
     let responses = query_all_nodes(cx, &[MONITORING_RPC, LINES_REQUEST, &monitor_id.to_le_bytes()]).await;
     let responses = responses.iter().filter_map(|(_, lines)| lines.as_ref());
     let mut lines: Vec<&[u8]> =
@@ -128,13 +128,13 @@ impl Session {
     /// Dispatches a request, and reports it to the monitors if it has started.
     #[inline]
     pub(in crate::client) fn dispatch_monitored(&mut self, args: Args<'_>, tick: &mut Tick<'_>) -> Dispatch {
-        let outcome = self.dispatch(args, tick);
+        let dispatch = self.dispatch(args, tick);
         if self.connections.shared.monitors.is_active.load(Ordering::Relaxed)
-            && matches!(outcome, Dispatch::Started)
+            && matches!(dispatch, Dispatch::Started)
         {
             self.send_to_monitors(args, tick.now.mono);
         }
-        outcome
+        dispatch
     }
 
     /// As in Redis, unknown, forbidden and administrative commands are not reported.
@@ -145,7 +145,8 @@ impl Session {
         let is_allowed =
             settings.auth_state != AuthState::Unauthenticated && settings.user.check(command, args).is_ok();
         if is_allowed && !command.flags.contains("admin") {
-            let line = line(wall_us(), settings.db, self.entry.address, &slowlog::shorten(args.iter()));
+            let line =
+                line(wall_us(), settings.db, self.entry.address, &slowlog::shorten_arguments(args.iter()));
             self.connections.shared.monitors.add(&line, now);
         }
     }

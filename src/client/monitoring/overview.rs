@@ -101,7 +101,7 @@ pub async fn json(cx: &CommandContext) -> Vec<u8> {
         traffic: TrafficStats::aggregate(reports.iter().flat_map(|report| &report.commands)),
         commands: commands(&reports),
         hot_keys: hot_keys(&reports),
-        slow_commands: slow(&reports),
+        slow_commands: slow_commands(&reports),
     };
     serde_json::to_vec(&overview).unwrap_or_default()
 }
@@ -179,9 +179,9 @@ fn hot_keys(reports: &[NodeReport]) -> Vec<HotKeyStats> {
     all
 }
 
-fn slow(reports: &[NodeReport]) -> Vec<SlowCommand> {
+fn slow_commands(reports: &[NodeReport]) -> Vec<SlowCommand> {
     let mut all: Vec<&SlowCommand> = reports.iter().flat_map(|report| &report.slow_commands).collect();
-    all.sort_by_key(|slow| (slow.age_seconds, Reverse(slow.duration_us)));
+    all.sort_by_key(|entry| (entry.age_seconds, Reverse(entry.duration_us)));
     all.into_iter().take(ENTRIES_MAX).cloned().collect()
 }
 

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::client::commands::CommandContext;
 use crate::client::commands::gyre::{hotkeys, repair, status};
-use crate::client::commands::info::process::Process;
+use crate::client::commands::info::process::ProcessStats;
 use crate::client::metrics::{CommandStats, DurationHistogram, Metrics};
 use crate::client::slowlog;
 
@@ -84,7 +84,7 @@ pub struct SlowCommand {
 impl NodeReport {
     pub(super) async fn collect(cx: &CommandContext) -> NodeReport {
         let (node, shared) = (cx.node(), cx.shared());
-        let NodeRates { cpu_percent, memory_bytes, commands } = shared.meter.read(&shared.metrics).await;
+        let NodeRates { cpu_percent, memory_bytes, commands } = shared.rate_meter.read(&shared.metrics).await;
         let hot_keys =
             hotkeys::hottest(cx, ENTRIES_MAX).await.into_iter().map(|((db, key), (reads, writes))| {
                 let (hash, key) = (KeyRef::new(db, &key).hash64(), printable(&slowlog::truncate(&key)));
@@ -125,7 +125,7 @@ pub struct RateMeter(Mutex<Option<(Arc<Sample>, NodeRates)>>);
 
 struct Sample {
     at: Instant,
-    process: Process,
+    process: ProcessStats,
     commands: Vec<CommandStats>,
 }
 
@@ -157,7 +157,7 @@ impl RateMeter {
 
 impl Sample {
     fn take(metrics: &Metrics) -> Sample {
-        Sample { at: Instant::now(), process: Process::read(), commands: metrics.commands_since_start() }
+        Sample { at: Instant::now(), process: ProcessStats::read(), commands: metrics.commands_since_start() }
     }
 
     fn since(&self, earlier: &Sample) -> NodeRates {

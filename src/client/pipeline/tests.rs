@@ -22,7 +22,7 @@ fn a_reply_that_exceeds_the_budget_becomes_an_error_that_says_whether_the_comman
     assert!(pipeline.out == format!("{large}-{REPLY_TOO_LARGE}\r\n-{REPLY_DROPPED}\r\n").as_bytes());
     assert!(budget.used_bytes() > 0);
     pipeline.out = Vec::new();
-    pipeline.release();
+    pipeline.release_memory();
     assert_eq!(budget.used_bytes(), 0);
 }
 
@@ -36,7 +36,7 @@ fn small_replies_that_exceed_the_budget_keep_further_commands_waiting() {
     assert!(pipeline.is_over_budget() && pipeline.out.len() < 2 * UNCOUNTED_OUTPUT_BYTES);
     assert!(pipeline.out.iter().all(|byte| *byte == b'x'), "no reply is dropped");
     pipeline.out.clear();
-    pipeline.release();
+    pipeline.release_memory();
     assert!(pipeline.has_capacity() && !pipeline.is_over_budget());
 }
 
@@ -45,10 +45,10 @@ fn pending(key_hash: u64, access: Access) -> PendingCommand {
         key_hash,
         access,
         resp: Resp::Two,
-        render: ReplyShape::Ok,
+        shape: ReplyShape::Ok,
         command: lookup(b"get").unwrap(),
         started_us: 0,
-        silent: false,
+        is_suppressed: false,
     }
 }
 
@@ -83,8 +83,8 @@ fn messages_keep_their_order_around_a_reply_and_long_ones_are_shared() {
     assert_eq!(pipeline.out, b"*m+>m", "the message follows the reply");
     pipeline.write_message(&long, Resp::Two, false);
     pipeline.write_message(&short, Resp::Two, false);
-    assert_eq!((pipeline.out.len(), pipeline.unsent()), (6, 5 + long.len() + 2));
-    assert!(!pipeline.feed());
+    assert_eq!((pipeline.out.len(), pipeline.unsent_bytes()), (6, 5 + long.len() + 2));
+    assert!(!pipeline.refill_output());
     assert!(pipeline.out.starts_with(b"*m+>m*>>") && pipeline.out.ends_with(b">*m"));
 }
 
@@ -147,7 +147,7 @@ fn no_command_begins_while_replies_wait_for_an_earlier_one() {
     while pipeline.has_capacity() {
         pipeline.write_immediate(|out| out.push(b'x'));
     }
-    assert!(pipeline.slots.len() < REPLY_BYTES_MAX / 32, "the size of each reply slot is counted too");
+    assert!(pipeline.reply_slots.len() < REPLY_BYTES_MAX / 32, "the size of each reply slot is counted too");
     complete(&mut pipeline, first, "");
     assert!(pipeline.has_capacity());
     assert_eq!(pipeline.slot_bytes, 0);
@@ -158,7 +158,7 @@ fn replies_are_expected_to_be_as_long_as_the_last_ones() {
     let mut pipeline = pipeline();
     let mut read = || {
         let sequence =
-            pipeline.begin(PendingCommand { render: ReplyShape::Value, ..pending(1, Access::Read) });
+            pipeline.begin(PendingCommand { shape: ReplyShape::Value, ..pending(1, Access::Read) });
         (sequence, pipeline.has_capacity())
     };
     let (first, _) = read();
@@ -173,8 +173,8 @@ fn replies_are_expected_to_be_as_long_as_the_last_ones() {
     assert_eq!(pipeline.slot_bytes, 0);
     assert!((EXPECTED_BYTES_MIN..EXPECTED_BYTES_START).contains(&pipeline.expected_bytes));
     // A reply whose size is known is counted with exactly that size.
-    pipeline.begin(PendingCommand { render: ReplyShape::Value, ..pending(1, Access::Read) });
-    pipeline.expect(7);
+    pipeline.begin(PendingCommand { shape: ReplyShape::Value, ..pending(1, Access::Read) });
+    pipeline.expect_reply_bytes(7);
     assert_eq!(pipeline.slot_bytes, 7);
 }
 
@@ -200,8 +200,8 @@ fn a_long_string_is_sent_in_chunks_and_in_order() {
     pipeline.write_immediate(|out| out.extend_from_slice(b" fourth"));
     let (mut sent, mut has_more) = (Vec::new(), true);
     while has_more {
-        has_more = pipeline.feed();
-        assert!(pipeline.out.len() <= 2 * FEED_CHUNK_BYTES);
+        has_more = pipeline.refill_output();
+        assert!(pipeline.out.len() <= 2 * OUTPUT_CHUNK_BYTES);
         sent.append(&mut pipeline.out);
     }
     let value = String::from_utf8(value).unwrap();
@@ -211,7 +211,7 @@ fn a_long_string_is_sent_in_chunks_and_in_order() {
 #[test]
 fn a_suppressed_reply_writes_no_bytes() {
     let mut pipeline = pipeline();
-    let first = pipeline.begin(PendingCommand { silent: true, ..pending(1, Access::Read) });
+    let first = pipeline.begin(PendingCommand { is_suppressed: true, ..pending(1, Access::Read) });
     complete(&mut pipeline, first, "a");
     assert_eq!(pipeline.out, b"");
 }

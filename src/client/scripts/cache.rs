@@ -7,7 +7,7 @@ use lru::LruCache;
 /// The number of scripts from EVAL that a node keeps, as in Redis 7.4.
 pub const EVALUATED_MAX: usize = 500;
 /// The maximum total size of the scripts in each of the cache's two partitions.
-const PART_BYTES_MAX: usize = 64 << 20;
+const PARTITION_BYTES_MAX: usize = 64 << 20;
 
 /// The command that introduced a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,22 +20,27 @@ pub enum Provenance {
 
 /// An LRU cache of scripts that have compiled successfully, with one partition for each [`Provenance`].
 pub struct ScriptCache {
-    evaluated: Part,
-    loaded: Part,
+    evaluated: Partition,
+    loaded: Partition,
     /// The time of the latest SCRIPT FLUSH that this cache reflects.
     flushed_at: Hlc,
     /// How many scripts from EVAL have been evicted.
     evictions: u64,
 }
 
-struct Part {
+struct Partition {
     sources: LruCache<Sha, ScriptSource>,
     bytes: usize,
 }
 
 impl Default for ScriptCache {
     fn default() -> Self {
-        ScriptCache { evaluated: Part::new(), loaded: Part::new(), flushed_at: Hlc(0), evictions: 0 }
+        ScriptCache {
+            evaluated: Partition::new(),
+            loaded: Partition::new(),
+            flushed_at: Hlc(0),
+            evictions: 0,
+        }
     }
 }
 
@@ -82,19 +87,19 @@ impl ScriptCache {
     }
 }
 
-impl Part {
-    fn new() -> Part {
-        Part { sources: LruCache::unbounded(), bytes: 0 }
+impl Partition {
+    fn new() -> Partition {
+        Partition { sources: LruCache::unbounded(), bytes: 0 }
     }
 
     /// Adds `source`, and returns the number of scripts evicted to stay within `count_max` and
-    /// [`PART_BYTES_MAX`].
+    /// [`PARTITION_BYTES_MAX`].
     fn insert(&mut self, source: &ScriptSource, count_max: usize) -> u64 {
         if self.sources.put(source.sha(), source.clone()).is_none() {
             self.bytes += size_bytes(source);
         }
         let mut evicted = 0;
-        while (self.sources.len() > count_max || self.bytes > PART_BYTES_MAX)
+        while (self.sources.len() > count_max || self.bytes > PARTITION_BYTES_MAX)
             && let Some((_, oldest)) = self.sources.pop_lru()
         {
             self.bytes -= size_bytes(&oldest);
@@ -140,7 +145,7 @@ mod tests {
     fn the_total_length_is_bounded() {
         let mut cache = ScriptCache::default();
         (0..5).for_each(|number| {
-            cache.insert(&script(number, PART_BYTES_MAX / 4), Provenance::Evaluated, Hlc(0));
+            cache.insert(&script(number, PARTITION_BYTES_MAX / 4), Provenance::Evaluated, Hlc(0));
         });
         assert_eq!(cache.len(), 3);
     }

@@ -5,8 +5,8 @@
 //! in a database that no client can select.
 
 mod cache;
-mod drive;
 mod requests;
+mod runner;
 mod running;
 pub mod sources;
 
@@ -20,9 +20,9 @@ use gyre_storage::KeyRef;
 use parking_lot::{Mutex, MutexGuard};
 
 use self::cache::ScriptCache;
-pub use self::drive::Interpreters;
-use self::drive::drive;
 pub use self::requests::ScriptRequest;
+pub use self::runner::Interpreters;
+use self::runner::run_to_completion;
 use self::running::RunningScripts;
 pub use self::running::stop_when_abandoned;
 use crate::client::access::{MAX_DATA_EXCEEDED, is_rejected_by_max_data};
@@ -74,8 +74,10 @@ pub async fn run(
         ScriptCall { keys, arguments, now_ms: cx.now().0, seed: rand::random(), ..ScriptCall::new(code) };
     let cx = &cx.for_script();
     let has_written = Cell::new(false);
-    let ended = drive(cx, call, async |args| call_command(cx, &args, is_read_only, &has_written).await).await;
-    match ended {
+    let output =
+        run_to_completion(cx, call, async |args| call_command(cx, &args, is_read_only, &has_written).await)
+            .await;
+    match output {
         Ok(ScriptOutput { result, .. }) => result.unwrap_or_else(|error| Reply::Error(error.into())),
         Err(error) => error.into(),
     }
@@ -86,24 +88,24 @@ pub async fn functions_of(
     cx: &CommandContext,
     library: ScriptSource,
 ) -> Result<Vec<FunctionInfo>, CommandError> {
-    let loading = drive(cx, ScriptCall::new(ScriptCode::Library(library)), reject_call);
+    let loading = run_to_completion(cx, ScriptCall::new(ScriptCode::Library(library)), reject_call);
     let loaded = tokio::time::timeout(LOAD_TIMEOUT, loading).await;
-    let mut ended = loaded.map_err(|_| CommandError::text("ERR FUNCTION LOAD timeout"))??;
-    let functions = std::mem::take(&mut ended.functions);
-    result(ended).map(|_| functions)
+    let mut output = loaded.map_err(|_| CommandError::text("ERR FUNCTION LOAD timeout"))??;
+    let functions = std::mem::take(&mut output.functions);
+    into_reply(output).map(|_| functions)
 }
 
 /// Compiles `source`, without running it.
-async fn check(cx: &CommandContext, source: &ScriptSource) -> Result<(), CommandError> {
-    drive(cx, ScriptCall::new(ScriptCode::Check(source.clone())), reject_call)
+async fn check_syntax(cx: &CommandContext, source: &ScriptSource) -> Result<(), CommandError> {
+    run_to_completion(cx, ScriptCall::new(ScriptCode::CompileOnly(source.clone())), reject_call)
         .await
-        .and_then(result)
+        .and_then(into_reply)
         .map(|_| ())
 }
 
 /// The reply of a finished script, or its error.
-fn result(ended: ScriptOutput) -> Result<Reply, CommandError> {
-    match ended.result {
+fn into_reply(output: ScriptOutput) -> Result<Reply, CommandError> {
+    match output.result {
         Ok(Reply::Error(error)) => Err(CommandError::Text(error)),
         Ok(reply) => Ok(reply),
         Err(error) => Err(CommandError::Text(error.into())),
@@ -187,15 +189,15 @@ pub struct LoadedLibrary {
 
 /// The current function libraries. They are parsed again only if their record has changed.
 pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandError> {
-    let outside = cx.outside_transaction();
+    let outside_cx = cx.outside_transaction();
     // A transaction sees the libraries that it has loaded itself. Otherwise they are read outside the
     // transaction, because all transactions that call functions would conflict on this key.
     let uncommitted = cx.transaction().and_then(|uncommitted| {
-        uncommitted.write_set.borrow().get(KeyRef::new(FUNCTIONS_DB, LIBRARIES)).cloned()
+        uncommitted.write_set.borrow().get(KeyRef::new(FUNCTIONS_DB, LIBRARIES_KEY)).cloned()
     });
     let record = match uncommitted {
         Some(record) => record,
-        None => outside.read(FUNCTIONS_DB, LIBRARIES).await?,
+        None => outside_cx.read(FUNCTIONS_DB, LIBRARIES_KEY).await?,
     };
     let cached = Rc::clone(&cx.connections().libraries.borrow());
     if cached.digest == record.digest() {
@@ -205,7 +207,7 @@ pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandErro
     let elements = record.elements().into_iter().flat_map(|all| all.iter(gyre_storage::ElementKind::Hash, 0));
     for element in elements {
         let source = ScriptSource::new(element.value());
-        let functions = functions_of(&outside, source.clone()).await?;
+        let functions = functions_of(&outside_cx, source.clone()).await?;
         all.push(LoadedLibrary {
             name: String::from_utf8_lossy(element.name()).into_owned(),
             source,
@@ -219,4 +221,4 @@ pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandErro
 }
 
 /// The key of the hash that maps library names to source code.
-pub const LIBRARIES: &[u8] = b"libraries";
+pub const LIBRARIES_KEY: &[u8] = b"libraries";

@@ -37,12 +37,12 @@ impl ScriptRequest {
 
     /// Sends the request to `node`. Returns `None` if the node is down or does not reply.
     pub async fn send(&self, worker: &Rc<Worker>, node: NodeId) -> Option<Vec<u8>> {
-        let digits;
+        let sha_hex;
         let (kind, bytes, number): (&[u8], &[u8], _) = match self {
             Self::Cache { source, flushed_at } => (b"cache", source.text(), flushed_at.0),
             Self::Fetch { sha, flushed_at } => {
-                digits = sha.to_string();
-                (b"fetch", digits.as_bytes(), flushed_at.0)
+                sha_hex = sha.to_string();
+                (b"fetch", sha_hex.as_bytes(), flushed_at.0)
             }
             Self::KillAll => (b"kill-all", b"", 0),
             Self::KillAbandoned { txn_id } => (b"kill-abandoned", b"", *txn_id),

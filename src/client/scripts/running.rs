@@ -52,7 +52,7 @@ pub struct RunningScript {
     txn_id: u64,
     pub started: Instant,
     /// Set by any thread to stop the script at its next step.
-    pub stop: OnceLock<StopReason>,
+    pub stop_reason: OnceLock<StopReason>,
 }
 
 impl RunningScript {
@@ -83,20 +83,25 @@ impl RunningScripts {
     /// Registers `code`, which starts now as part of the transaction `txn_id`.
     pub fn register(&self, code: &ScriptCode, txn_id: u64) -> Registration<'_> {
         let (sha, function) = match code {
-            ScriptCode::Script(source) | ScriptCode::Check(source) | ScriptCode::Library(source) => {
+            ScriptCode::Script(source) | ScriptCode::CompileOnly(source) | ScriptCode::Library(source) => {
                 (source.sha(), None)
             }
             ScriptCode::Function { library, name } => (library.sha(), Some(name.clone())),
         };
-        let script =
-            Arc::new(RunningScript { sha, function, txn_id, started: Instant::now(), stop: OnceLock::new() });
+        let script = Arc::new(RunningScript {
+            sha,
+            function,
+            txn_id,
+            started: Instant::now(),
+            stop_reason: OnceLock::new(),
+        });
         Registration { all: self, index: self.0.lock().insert(Arc::clone(&script)), script }
     }
 
     /// Stops all scripts, and returns whether there were any.
     pub fn kill_all(&self) -> bool {
         let all = self.0.lock();
-        all.iter().for_each(|(_, script)| _ = script.stop.set(StopReason::Killed));
+        all.iter().for_each(|(_, script)| _ = script.stop_reason.set(StopReason::Killed));
         !all.is_empty()
     }
 
@@ -104,7 +109,7 @@ impl RunningScripts {
     pub fn kill_abandoned(&self, txn_id: u64) {
         for (_, script) in &*self.0.lock() {
             if script.txn_id == txn_id && script.started.elapsed() >= SLOW_AFTER {
-                _ = script.stop.set(StopReason::ClientDisconnected);
+                _ = script.stop_reason.set(StopReason::ClientDisconnected);
             }
         }
     }
@@ -128,11 +133,11 @@ pub async fn stop_when_abandoned(cx: &CommandContext, txn: &TransactionRequest) 
 }
 
 async fn watch_client(cx: &CommandContext, txn_id: u64) {
-    let watched = cx.connection().map(|connection| connection.watch_for_disconnect());
+    let disconnect_watch = cx.connection().map(|connection| connection.watch_for_disconnect());
     while cx.connection().is_some_and(|connection| !connection.has_disconnected()) {
         tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
     }
-    drop(watched);
+    drop(disconnect_watch);
     loop {
         // Keep repeating, because the transaction may still be queued, or may run another script next.
         ScriptRequest::KillAbandoned { txn_id }.broadcast(cx).await;

@@ -13,7 +13,7 @@ use gyre_scripting::{ScriptSource, Sha};
 use gyre_storage::{Hlc, KeyRef, ValueView};
 
 use super::cache::Provenance;
-use super::{SCRIPTS_DB, ScriptRequest, check};
+use super::{SCRIPTS_DB, ScriptRequest, check_syntax};
 use crate::client::access::MAX_DATA_EXCEEDED;
 use crate::client::commands::{CommandContext, CommandError};
 use crate::client::rpc;
@@ -22,13 +22,13 @@ use crate::client::rpc;
 ///
 /// # Errors
 /// The script does not compile. Nothing is cached then.
-pub async fn evaluated(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, CommandError> {
+pub async fn cache_evaluated(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, CommandError> {
     let flushed_at = match lookup(cx, Sha::of(text)) {
         Ok(source) => return Ok(source),
         Err(flushed_at) => flushed_at,
     };
     let source = ScriptSource::new(text);
-    Box::pin(check(cx, &source)).await?;
+    Box::pin(check_syntax(cx, &source)).await?;
     cx.shared().scripts.cache(cx.node()).insert(&source, Provenance::Evaluated, flushed_at);
     let request = Rc::new(ScriptRequest::Cache { source: source.clone(), flushed_at });
     let slot = KeyRef::new(SCRIPTS_DB, source.sha().to_string().as_bytes()).slot();
@@ -45,9 +45,9 @@ pub async fn evaluated(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource,
 /// It does not compile, the node exceeds `max-data`, or the write fails.
 pub async fn load(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, CommandError> {
     let source = ScriptSource::new(text);
-    check(cx, &source).await?;
+    check_syntax(cx, &source).await?;
     // Clients load their scripts again after every reconnect, which must not fail on a full node.
-    if cx.node().is_over_limit.load(Ordering::Relaxed) && stored(cx, source.sha()).await?.is_none() {
+    if cx.node().is_over_limit.load(Ordering::Relaxed) && read_stored(cx, source.sha()).await?.is_none() {
         return Err(CommandError::text(MAX_DATA_EXCEEDED));
     }
     let flushed_at = cx.shared().scripts.cache(cx.node()).flushed_at();
@@ -60,8 +60,8 @@ pub async fn load(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, Comm
 ///
 /// # Errors
 /// No node has it cached, and the stored scripts cannot be read.
-pub async fn find(cx: &CommandContext, digits: &[u8]) -> Result<Option<ScriptSource>, CommandError> {
-    let Some(sha) = Sha::parse(digits) else { return Ok(None) };
+pub async fn find(cx: &CommandContext, sha_hex: &[u8]) -> Result<Option<ScriptSource>, CommandError> {
+    let Some(sha) = Sha::parse(sha_hex) else { return Ok(None) };
     match lookup(cx, sha) {
         Ok(source) => Ok(Some(source)),
         Err(flushed_at) => Box::pin(fetch(cx, sha, flushed_at)).await,
@@ -75,9 +75,9 @@ fn lookup(cx: &CommandContext, sha: Sha) -> Result<ScriptSource, Hlc> {
 }
 
 async fn fetch(cx: &CommandContext, sha: Sha, flushed_at: Hlc) -> Result<Option<ScriptSource>, CommandError> {
-    let (source, provenance) = match stored(cx, sha).await {
+    let (source, provenance) = match read_stored(cx, sha).await {
         Ok(Some(source)) => (source, Provenance::Loaded),
-        missing => match cached_by_peer(cx, sha, flushed_at).await {
+        missing => match fetch_from_peers(cx, sha, flushed_at).await {
             Some(source) => (source, Provenance::Evaluated),
             None => return missing,
         },
@@ -86,13 +86,13 @@ async fn fetch(cx: &CommandContext, sha: Sha, flushed_at: Hlc) -> Result<Option<
     Ok(Some(source))
 }
 
-async fn stored(cx: &CommandContext, sha: Sha) -> Result<Option<ScriptSource>, CommandError> {
+async fn read_stored(cx: &CommandContext, sha: Sha) -> Result<Option<ScriptSource>, CommandError> {
     let cx = cx.outside_transaction();
     let record = cx.read(SCRIPTS_DB, sha.to_string().as_bytes()).await?;
     Ok(record.view(cx.now()).and_then(ValueView::text).map(|text| ScriptSource::new(&*text)))
 }
 
-async fn cached_by_peer(cx: &CommandContext, sha: Sha, flushed_at: Hlc) -> Option<ScriptSource> {
+async fn fetch_from_peers(cx: &CommandContext, sha: Sha, flushed_at: Hlc) -> Option<ScriptSource> {
     let request = ScriptRequest::Fetch { sha, flushed_at };
     let peers = rpc::peers(cx.node()).into_iter();
     let mut replies: FuturesUnordered<_> = peers.map(|node| request.send(cx.worker(), node)).collect();

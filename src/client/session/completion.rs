@@ -14,12 +14,19 @@ use crate::worker::Tick;
 
 impl Session {
     /// Completes the operation that starts at `first_sequence`, which may be a batch of several commands.
-    pub fn complete(&mut self, first: u32, outcome: &Outcome, receipt: Option<Receipt>, tick: &mut Tick<'_>) {
-        if let Some(lookup) = self.take_lookup(first) {
-            return self.complete_lookup(lookup, outcome, tick);
+    pub fn complete(
+        &mut self,
+        first_sequence: u32,
+        outcome: &Outcome,
+        receipt: Option<Receipt>,
+        tick: &mut Tick<'_>,
+    ) {
+        if let Some(read) = self.take_collection_read(first_sequence) {
+            return self.complete_collection_read(read, outcome, tick);
         }
-        for index in 0..self.take_batch(first) {
-            let (sequence, receipt) = (first.wrapping_add(index.into()), receipt.filter(|_| index == 0));
+        for index in 0..self.take_batch_size(first_sequence) {
+            let (sequence, receipt) =
+                (first_sequence.wrapping_add(index.into()), receipt.filter(|_| index == 0));
             self.complete_one(sequence, usize::from(index), outcome, receipt, tick);
         }
     }
@@ -36,9 +43,9 @@ impl Session {
             // Only here is the outcome known to be this connection's, and not that of a closed one with the
             // same index.
             if let Some(receipt) = receipt {
-                self.acknowledgements.add(receipt);
+                self.acknowledgments.add(receipt);
             }
-            let micros = self.record(command, started_us, tick);
+            let micros = self.record_metrics(command, started_us, tick);
             if slowlog::is_slow(tick.config, micros) {
                 // The fast path does not keep arguments: that would slow down every command, and few are
                 // slow.
@@ -75,7 +82,7 @@ impl Session {
         let write = |writer: &mut Writer<'_>| {
             reply.write(writer);
             if !invalidations.is_empty() && writer.resp() == Resp::Three {
-                tracking::invalidation(invalidations).write(writer);
+                tracking::invalidation_push(invalidations).write(writer);
             }
         };
         let error = if let Reply::Error(text) = reply { Some(&**text) } else { None };
@@ -92,9 +99,10 @@ impl Session {
         arguments: &Arguments,
         tick: &Tick<'_>,
     ) {
-        let done = self.pipeline.complete_with(sequence, |out, resp, _| write(&mut Writer::new(out, resp)));
-        if let Some((command, started_us)) = done {
-            let micros = self.record(command, started_us, tick);
+        let completed =
+            self.pipeline.complete_with(sequence, |out, resp, _| write(&mut Writer::new(out, resp)));
+        if let Some((command, started_us)) = completed {
+            let micros = self.record_metrics(command, started_us, tick);
             if let Some(text) = error {
                 self.count_failure(command, text);
             }
@@ -105,7 +113,7 @@ impl Session {
     }
 
     /// Records a completed command in the metrics, and returns its duration in microseconds.
-    pub(super) fn record(&self, command: &Command, started_us: u64, tick: &Tick<'_>) -> u64 {
+    pub(super) fn record_metrics(&self, command: &Command, started_us: u64, tick: &Tick<'_>) -> u64 {
         let micros = tick.now.mono.0.saturating_sub(started_us);
         self.connections.metrics.record(command, micros);
         let threshold_ms = tick.config.latency_monitor_threshold_ms;

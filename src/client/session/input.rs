@@ -50,8 +50,8 @@ impl Session {
 
     /// Drops all input, because the memory budget is exhausted. The connection closes after an error reply.
     pub(in crate::client) fn reject_input(&mut self) {
-        self.ended = true;
-        (self.buffer, self.needed_bytes) = (BytesMut::new(), 0);
+        self.is_closing = true;
+        (self.buffer, self.missing_bytes) = (BytesMut::new(), 0);
         let resp = self.settings.resp;
         self.pipeline.write_immediate(|out| Writer::new(out, resp).error(OUT_OF_MEMORY));
     }
@@ -66,12 +66,12 @@ impl Session {
         // A client must not be able to allocate memory just by announcing a length, so until enough of the
         // request has arrived, the buffer only doubles.
         let received = self.buffer.len();
-        if self.needed_bytes / PREALLOCATE_DIVISOR <= received { self.needed_bytes } else { received }
+        if self.missing_bytes / PREALLOCATE_DIVISOR <= received { self.missing_bytes } else { received }
             .max(READ_BYTES_MIN)
     }
 
     fn counted_input_bytes(&self) -> usize {
-        let waiting = self.long_request.as_ref().map_or(0, |request| request.len());
+        let waiting = self.large_request.as_ref().map_or(0, |request| request.len());
         let queued = self.settings.multi.map_or(0, |multi| multi.bytes);
         (self.buffer.len() + self.needed_free_bytes() + waiting + queued)
             .saturating_sub(UNCOUNTED_INPUT_BYTES)

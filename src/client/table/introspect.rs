@@ -227,22 +227,22 @@ mod tests {
 
     #[test]
     fn command_and_its_count_cover_the_table() {
-        let Reply::Array(rows) = call(&["COMMAND"]) else { panic!("expected an array") };
-        assert_eq!(call(&["COMMAND", "COUNT"]), Reply::count(rows.len()));
-        assert_eq!(rows.len(), top_level().count());
+        let Reply::Array(entries) = call(&["COMMAND"]) else { panic!("expected an array") };
+        assert_eq!(call(&["COMMAND", "COUNT"]), Reply::count(entries.len()));
+        assert_eq!(entries.len(), top_level().count());
     }
 
     #[test]
     fn info_has_the_ten_fields_of_redis() {
-        let Reply::Array(rows) = call(&["COMMAND", "INFO", "get", "nosuch", "BITOP"]) else {
+        let Reply::Array(entries) = call(&["COMMAND", "INFO", "get", "nosuch", "BITOP"]) else {
             panic!("expected an array")
         };
-        assert_eq!(rows[1], Reply::Null);
-        let Reply::Array(get) = &rows[0] else { panic!("expected an array") };
+        assert_eq!(entries[1], Reply::Null);
+        let Reply::Array(get) = &entries[0] else { panic!("expected an array") };
         assert_eq!(get.len(), 10);
         assert_eq!(&get[..2], [Reply::text("get"), Reply::Integer(2)]);
         assert_eq!(get[2], Reply::Set(vec![Reply::simple("readonly"), Reply::simple("fast")]));
-        let Reply::Array(bitop) = &rows[2] else { panic!("expected an array") };
+        let Reply::Array(bitop) = &entries[2] else { panic!("expected an array") };
         assert_eq!(&bitop[3..6], [Reply::Integer(2), Reply::Integer(-1), Reply::Integer(1)]);
     }
 

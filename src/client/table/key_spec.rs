@@ -241,7 +241,10 @@ mod tests {
                 |tokens| {
                     let command = find_multi_key(tokens[0])?;
                     (command.run)(
-                        &[crate::client::commands::elements::collection_of(&Record::ABSENT, UnixMillis(1))],
+                        &[crate::client::commands::collections::collection_of(
+                            &Record::ABSENT,
+                            UnixMillis(1),
+                        )],
                         &tokens[1..],
                     )
                     .ok()?;

@@ -6,14 +6,14 @@
 //! [`resolve`] finds the command for a request and checks its arity. [`introspect`] and [`docs`] build the
 //! replies of `COMMAND` from the table.
 
+mod definitions;
 pub mod docs;
+#[cfg(test)]
+mod docs_page;
 mod flags;
 pub mod introspect;
 mod key_spec;
-#[cfg(test)]
-mod page;
 mod resolve;
-mod rows;
 mod syntax;
 #[cfg(test)]
 mod tests;
@@ -160,12 +160,12 @@ const NAME_BYTES_MAX: usize = 20;
 
 /// All commands and subcommands, by index.
 static TABLE: LazyLock<Vec<Command>> = LazyLock::new(|| {
-    let rows: Vec<&Command> = rows::SECTIONS.iter().copied().flatten().collect();
-    let is_subcommand = |row: &&&Command| row.name.contains('|');
-    let numbered = rows.iter().enumerate().map(|(index, row)| {
-        let following = rows.iter().skip(index + 1).take_while(is_subcommand).count();
-        let subcommands = if is_subcommand(&row) { 0 } else { following };
-        Command { index, subcommands, ..**row }
+    let entries: Vec<&Command> = definitions::SECTIONS.iter().copied().flatten().collect();
+    let is_subcommand = |entry: &&&Command| entry.name.contains('|');
+    let numbered = entries.iter().enumerate().map(|(index, entry)| {
+        let following = entries.iter().skip(index + 1).take_while(is_subcommand).count();
+        let subcommands = if is_subcommand(&entry) { 0 } else { following };
+        Command { index, subcommands, ..**entry }
     });
     numbered.collect()
 });

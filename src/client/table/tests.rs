@@ -12,7 +12,9 @@ fn subcommands_follow_their_container_and_are_named_after_it() {
         assert!(std::ptr::eq(command, &raw const TABLE[command.index()]));
         let container = format!("{}|", command.name);
         let named_after_it = all().iter().filter(|other| other.name.starts_with(&container));
-        assert!(named_after_it.map(|other| other.name).eq(command.subcommands().iter().map(|row| row.name)));
+        assert!(
+            named_after_it.map(|other| other.name).eq(command.subcommands().iter().map(|entry| entry.name))
+        );
     }
 }
 
@@ -107,7 +109,7 @@ proptest! {
 
     #[test]
     fn lookup_finds_exactly_the_names_of_the_table(name in any_arg()) {
-        let expected = top_level().find(|row| row.name.as_bytes().eq_ignore_ascii_case(&name));
+        let expected = top_level().find(|entry| entry.name.as_bytes().eq_ignore_ascii_case(&name));
         assert_eq!(lookup(&name).map(Command::index), expected.map(Command::index));
     }
 }

@@ -7,14 +7,14 @@ use std::{fs, io};
 use gyre_storage::{Checkpoint, KeyRef, PREFIX_END, Record, SLOTS, Slot, UnixMillis, Version};
 use serde_json::Value as Json;
 
-use super::{Backup, BackupError, file_error, file_name, list, number};
+use super::{Backup, BackupError, file_error, file_name, list_field, number_field};
 use crate::client::scripts::is_client_db;
 use crate::files;
 use crate::operator::import::progress_bar;
 use crate::operator::status::field;
 use crate::worker::node::wall_us;
 
-const TEMPLATE: &str = "{bar:30} {percent:>3} % of the keys  {eta} left";
+const PROGRESS_TEMPLATE: &str = "{bar:30} {percent:>3} % of the keys  {eta} left";
 
 /// A key's ring position prefix, database and name. All checkpoints are read in this order.
 type SortKey = (u32, u8, Vec<u8>);
@@ -33,7 +33,7 @@ impl Backup {
             .map(|node| CheckpointCursor::open(self, node))
             .collect::<Result<Vec<_>, _>>()?;
         self.check_replicas(&cursors)?;
-        let (bar, mut keys) = (progress_bar(PREFIX_END, TEMPLATE), 0);
+        let (bar, mut keys) = (progress_bar(PREFIX_END, PROGRESS_TEMPLATE), 0);
         loop {
             cursors.iter_mut().try_for_each(CheckpointCursor::fill)?;
             let next = cursors.iter().filter_map(|cursor| Some(&cursor.page.last()?.0)).min();
@@ -64,10 +64,10 @@ impl Backup {
 
     /// Checks that the backup has enough complete replicas of each slot to intersect every majority.
     fn check_replicas(&self, cursors: &[CheckpointCursor]) -> Result<(), BackupError> {
-        let mut ranges = list(&self.manifest, "ranges").iter().peekable();
+        let mut ranges = list_field(&self.manifest, "ranges").iter().peekable();
         for slot in 0..SLOTS {
-            ranges.next_if(|range| number(range, "last-slot").is_ok_and(|last| last < u64::from(slot)));
-            let replicas = ranges.peek().map_or(&[][..], |range| list(range, "replicas"));
+            ranges.next_if(|range| number_field(range, "last-slot").is_ok_and(|last| last < u64::from(slot)));
+            let replicas = ranges.peek().map_or(&[][..], |range| list_field(range, "replicas"));
             let complete = replicas
                 .iter()
                 .filter(|replica| cursors.iter().any(|cursor| cursor.has_complete_slot(replica, slot)));
@@ -95,12 +95,12 @@ struct CheckpointCursor {
 
 impl CheckpointCursor {
     fn open(backup: &Backup, node: &Json) -> Result<CheckpointCursor, BackupError> {
-        let path = backup.store(node)?;
+        let path = backup.store_dir(node)?;
         // Check the file sizes, because RocksDB would treat a truncated or missing WAL as the result of a
         // crash.
-        for file in list(node, "files") {
+        for file in list_field(node, "files") {
             let path = path.join(file_name(file, "name")?);
-            if fs::metadata(&path).map_err(file_error(&path))?.len() != number(file, "bytes")? {
+            if fs::metadata(&path).map_err(file_error(&path))?.len() != number_field(file, "bytes")? {
                 return Err(file_error(&path)(io::Error::other(
                     "the file size does not match the backup's manifest",
                 )));

@@ -88,16 +88,16 @@ impl Backup {
         let complete = all.filter(|path| !path.ends_with(PARTIAL_DIR) && path.join(MANIFEST).exists());
         // Compare the manifests' timestamps, not the names: a backup may have been renamed.
         let backups = complete.map(|path| Backup::open(&path)).collect::<Result<Vec<_>, _>>()?;
-        Ok(backups.into_iter().max_by_key(|backup| number(&backup.manifest, "taken-at-ms").ok()))
+        Ok(backups.into_iter().max_by_key(|backup| number_field(&backup.manifest, "taken-at-ms").ok()))
     }
 
     /// Each node's reply to `GYRE BACKUP`.
     fn nodes(&self) -> &[Json] {
-        list(&self.manifest, "nodes")
+        list_field(&self.manifest, "nodes")
     }
 
     /// The directory of `node`'s checkpoint.
-    fn store(&self, node: &Json) -> Result<PathBuf, BackupError> {
+    fn store_dir(&self, node: &Json) -> Result<PathBuf, BackupError> {
         Ok(self.dir.join(file_name(node, "id")?).join(STORE))
     }
 
@@ -105,8 +105,9 @@ impl Backup {
     /// would silently return older data.
     fn checksum(&self, node: &Json) -> Result<Json, BackupError> {
         let mut checksum = Sha256::new();
-        for file in list(node, "files").iter().filter(|file| !field(file, "name").ends_with(SST_SUFFIX)) {
-            let path = self.store(node)?.join(file_name(file, "name")?);
+        for file in list_field(node, "files").iter().filter(|file| !field(file, "name").ends_with(SST_SUFFIX))
+        {
+            let path = self.store_dir(node)?.join(file_name(file, "name")?);
             checksum.update(fs::read(&path).map_err(file_error(&path))?);
         }
         Ok(Json::String(checksum.finalize().iter().map(|byte| format!("{byte:02x}")).collect()))
@@ -125,15 +126,15 @@ impl Backup {
 
 /// The nodes in a `GYRE STATUS` reply that own slots and are down.
 fn down_owners(status: &Json) -> impl Iterator<Item = &Json> {
-    let owns = |node: &&Json| number(node, "replica-slots").is_ok_and(|slots| slots > 0);
-    list(status, "nodes").iter().filter(owns).filter(|node| node.get("up") != Some(&Json::Bool(true)))
+    let owns = |node: &&Json| number_field(node, "replica-slots").is_ok_and(|slots| slots > 0);
+    list_field(status, "nodes").iter().filter(owns).filter(|node| node.get("up") != Some(&Json::Bool(true)))
 }
 
-fn list<'a>(object: &'a Json, name: &str) -> &'a [Json] {
+fn list_field<'a>(object: &'a Json, name: &str) -> &'a [Json] {
     object.get(name).and_then(Json::as_array).map_or(&[], Vec::as_slice)
 }
 
-fn number(object: &Json, name: &'static str) -> Result<u64, BackupError> {
+fn number_field(object: &Json, name: &'static str) -> Result<u64, BackupError> {
     object.get(name).and_then(Json::as_u64).ok_or(BackupError::Malformed { name })
 }
 

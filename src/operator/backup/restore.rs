@@ -11,7 +11,7 @@ use indicatif::HumanCount;
 use redis::{Connection, RedisError, Value};
 
 use super::contents::now;
-use super::{Backup, BackupError, MANIFEST, down_owners, number};
+use super::{Backup, BackupError, MANIFEST, down_owners, number_field};
 use crate::client::acl::users::is_users_key;
 use crate::operator::import::server::databases;
 use crate::operator::import::sink::{self, Sink};
@@ -89,9 +89,9 @@ fn is_empty(connection: &mut Connection) -> Result<bool, RedisError> {
 
 /// Checks that no delete can be undone: each tombstone must be in the backup or still in the cluster.
 fn check_age(target: &NodeClient, backup: &Backup) -> Result<(), BackupError> {
-    let deletes_until_ms = number(&backup.manifest, "deletions-until-ms")?;
+    let deletes_until_ms = number_field(&backup.manifest, "deletions-until-ms")?;
     for node in target.live_nodes()? {
-        if !matches!(node.query(&["GYRE", "FORGOTTEN"])?, Value::Int(until) if until.unsigned_abs() < deletes_until_ms)
+        if !matches!(node.query(&["GYRE", "TOMBSTONE-CUTOFF"])?, Value::Int(until) if until.unsigned_abs() < deletes_until_ms)
         {
             return Err(BackupError::TooOld);
         }

@@ -13,12 +13,13 @@ use redis::Connection;
 use serde_json::Value as Json;
 
 use super::{
-    Backup, BackupError, MANIFEST, PARTIAL_DIR, SST_SUFFIX, down_owners, file_error, file_name, list, number,
+    Backup, BackupError, MANIFEST, PARTIAL_DIR, SST_SUFFIX, down_owners, file_error, file_name, list_field,
+    number_field,
 };
 use crate::operator::import::{progress_bar, sink};
 use crate::operator::status::{NodeClient, field, json};
 
-const TEMPLATE: &str = "{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left";
+const PROGRESS_TEMPLATE: &str = "{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left";
 /// Timestamp format of a backup's name. Avoids colons, which `tar` and `scp` interpret as a host separator.
 const NAME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3fZ";
 
@@ -44,9 +45,9 @@ fn take_locked(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     DirBuilder::new().mode(0o700).create(&partial_dir).map_err(file_error(&partial_dir))?;
     let (mut sources, manifest) = create_checkpoints(target)?;
     let (previous, mut backup) = (Backup::newest(dir)?, Backup { dir: partial_dir, manifest });
-    let files = backup.nodes().iter().flat_map(|node| list(node, "files"));
-    let bytes = files.map(|file| number(file, "bytes")).sum::<Result<u64, _>>()?;
-    let bar = progress_bar(bytes, TEMPLATE);
+    let files = backup.nodes().iter().flat_map(|node| list_field(node, "files"));
+    let bytes = files.map(|file| number_field(file, "bytes")).sum::<Result<u64, _>>()?;
+    let bar = progress_bar(bytes, PROGRESS_TEMPLATE);
     let downloaded: u64 =
         in_parallel(&mut sources, |source| source.copy(&backup, previous.as_ref(), &bar))?.iter().sum();
     bar.finish_and_clear();
@@ -72,10 +73,10 @@ fn take_locked(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
 }
 
 /// Takes a checkpoint on every node that is up. Returns those nodes and the manifest.
-fn create_checkpoints(target: &NodeClient) -> Result<(Vec<Source>, Json), BackupError> {
+fn create_checkpoints(target: &NodeClient) -> Result<(Vec<CheckpointSource>, Json), BackupError> {
     let ring = json(&target.query(&["GYRE", "RING"])?);
     let status = json(&target.query(&["GYRE", "STATUS"])?);
-    let sources = in_parallel(target.live_nodes()?, Source::create_checkpoint)?;
+    let sources = in_parallel(target.live_nodes()?, CheckpointSource::create_checkpoint)?;
     if json(&target.query(&["GYRE", "STATUS"])?).get("epoch") != ring.get("epoch") {
         return Err(BackupError::RingChanged);
     }
@@ -85,10 +86,11 @@ fn create_checkpoints(target: &NodeClient) -> Result<(Vec<Source>, Json), Backup
             "gyre: {} is down: writes that reached only that node are not in this backup",
             field(node, "address")
         );
-        downtime_seconds = downtime_seconds.max(number(node, "down-seconds").unwrap_or_default());
+        downtime_seconds = downtime_seconds.max(number_field(node, "down-seconds").unwrap_or_default());
     }
     let nodes: Vec<&Json> = sources.iter().map(|source| &source.node).collect();
-    let taken_at = nodes.iter().filter_map(|node| number(node, "taken-at-ms").ok()).min().unwrap_or_default();
+    let taken_at =
+        nodes.iter().filter_map(|node| number_field(node, "taken-at-ms").ok()).min().unwrap_or_default();
     let manifest = serde_json::json!({
         "cluster-id": ring.get("cluster-id"),
         "taken-at-ms": taken_at,
@@ -100,18 +102,18 @@ fn create_checkpoints(target: &NodeClient) -> Result<(Vec<Source>, Json), Backup
 }
 
 /// A node with a checkpoint.
-struct Source {
+struct CheckpointSource {
     target: NodeClient,
     connection: Connection,
     /// The node's description of its checkpoint.
     node: Json,
 }
 
-impl Source {
-    fn create_checkpoint(target: NodeClient) -> Result<Source, BackupError> {
+impl CheckpointSource {
+    fn create_checkpoint(target: NodeClient) -> Result<CheckpointSource, BackupError> {
         let mut connection = sink::connect(&target)?;
         let reply = redis::cmd("GYRE").arg("BACKUP").query(&mut connection);
-        Ok(Source { node: json(&reply.map_err(|error| target.error(&error))?), target, connection })
+        Ok(CheckpointSource { node: json(&reply.map_err(|error| target.error(&error))?), target, connection })
     }
 
     /// Copies the checkpoint's files into `backup`. Returns the number of bytes downloaded, as opposed to
@@ -123,20 +125,20 @@ impl Source {
         bar: &ProgressBar,
     ) -> Result<u64, BackupError> {
         let (node, mut downloaded) = (self.node.clone(), 0);
-        let store = backup.store(&node)?;
+        let store = backup.store_dir(&node)?;
         fs::create_dir_all(&store).map_err(file_error(&store))?;
         let previous_store = previous.and_then(|previous| {
             let same = previous.nodes().iter().find(|other| other.get("id") == node.get("id"))?;
-            Some((previous.store(same).ok()?, list(same, "files")))
+            Some((previous.store_dir(same).ok()?, list_field(same, "files")))
         });
-        for file in list(&node, "files") {
-            let (name, bytes) = (file_name(file, "name")?, number(file, "bytes")?);
+        for file in list_field(&node, "files") {
+            let (name, bytes) = (file_name(file, "name")?, number_field(file, "bytes")?);
             let to = store.join(&name);
             // Only SST files are immutable. Fall back to downloading if the file system has no hard links.
-            let known = previous_store
+            let previous_copy = previous_store
                 .as_ref()
                 .filter(|(_, files)| name.ends_with(SST_SUFFIX) && files.contains(file));
-            if known.is_none_or(|(from, _)| fs::hard_link(from.join(&name), &to).is_err()) {
+            if previous_copy.is_none_or(|(from, _)| fs::hard_link(from.join(&name), &to).is_err()) {
                 self.download(&name, bytes, &to)?;
                 downloaded += bytes;
             }

@@ -54,7 +54,7 @@ impl DevCertificates {
     }
 
     /// The TLS options for this process's own client connections.
-    pub(super) fn as_client(&self) -> ClientTlsOptions {
+    pub(super) fn client_options(&self) -> ClientTlsOptions {
         ClientTlsOptions { cacert: Some(self.ca.clone()), ..ClientTlsOptions::default() }
     }
 }

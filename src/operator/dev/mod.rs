@@ -118,16 +118,16 @@ impl DevNode {
 /// # Errors
 /// [`DevError`]. All nodes are stopped before it is returned.
 pub fn run(options: &DevOptions) -> Result<(), DevError> {
-    let system = |action: &str| {
+    let system_error = |action: &str| {
         let action = action.to_string();
         move |source| DevError::System { action, source }
     };
-    let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP]).map_err(system("handle signals"))?;
-    let program = std::env::current_exe().map_err(system("find this program"))?;
+    let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP]).map_err(system_error("handle signals"))?;
+    let program = std::env::current_exe().map_err(system_error("find this program"))?;
     let node_specs = node_specs(options)?;
     check_ports(&node_specs)?;
     let tls = options.has_tls.then(|| DevCertificates::prepare(&options.dir)).transpose();
-    let tls = tls.map_err(system("generate certificates"))?;
+    let tls = tls.map_err(system_error("generate certificates"))?;
     let memory = std::env::var_os(MEMORY_VARIABLE)
         .unwrap_or_else(|| memory::default_per_node(node_specs.len()).to_string().into());
     let mut nodes = Vec::new();

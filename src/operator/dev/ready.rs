@@ -6,7 +6,7 @@ use crate::operator::status::NodeClient;
 /// Checks that the local node on `port` serves a ring of at least `nodes` nodes. The error says why it does
 /// not.
 pub(super) fn check(port: u16, tls: Option<&DevCertificates>, nodes: usize) -> Result<(), String> {
-    let tls = tls.map(DevCertificates::as_client);
+    let tls = tls.map(DevCertificates::client_options);
     let target = NodeClient { host: "127.0.0.1".into(), port, user: None, password: None, tls };
     match target.query(&["CLUSTER", "INFO"]) {
         Ok(reply) => {

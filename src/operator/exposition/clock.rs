@@ -6,7 +6,7 @@ use super::{MetricFamilies, PeerGauges, float};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClockGauges {
     /// Whether the node trusts its own wall clock.
-    pub agreed: bool,
+    pub is_trusted: bool,
     /// The correction that the node adds to its wall clock, in microseconds.
     pub correction_us: i64,
     /// How far the node's latest timestamp is ahead of the current time, in milliseconds.
@@ -17,8 +17,8 @@ pub struct ClockGauges {
 
 /// Adds the metrics of this node's clock.
 pub(super) fn add(out: &mut MetricFamilies, clock: &ClockGauges) {
-    let agreed = u64::from(clock.agreed);
-    out.gauge("gyre_clock_trusted", "1 when the node trusts its own wall clock.", agreed);
+    let is_trusted = u64::from(clock.is_trusted);
+    out.gauge("gyre_clock_trusted", "1 when the node trusts its own wall clock.", is_trusted);
     let help = "Correction that the node adds to its wall clock.";
     out.float_gauges("gyre_clock_correction_seconds", help, [(&[][..], seconds(clock.correction_us))]);
     let help =
@@ -54,7 +54,7 @@ mod tests {
         let mut out = MetricFamilies::default();
         add(
             &mut out,
-            &ClockGauges { agreed: false, correction_us: -3_600_000_000, ahead_ms: 7, rejections: 2 },
+            &ClockGauges { is_trusted: false, correction_us: -3_600_000_000, ahead_ms: 7, rejections: 2 },
         );
         let peer =
             |node: &str, clock_skew_us| PeerGauges { node: node.into(), clock_skew_us, ..Default::default() };

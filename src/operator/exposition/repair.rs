@@ -4,9 +4,9 @@ use gyre_cluster::repair::{PairState, RepairStatus};
 
 use super::MetricFamilies;
 
-/// Adds the metric families. `oldest_seconds` is the time since the least recently repaired slot completed
+/// Adds the metric families. `repair_age_seconds` is the time since the least recently repaired slot completed
 /// anti-entropy.
-pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, oldest_seconds: Option<u64>) {
+pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_seconds: Option<u64>) {
     let totals = &status.totals;
     let outcomes =
         [(&[("outcome", "completed")][..], totals.completed), (&[("outcome", "failed")][..], totals.failed)];
@@ -50,5 +50,5 @@ pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, oldest_second
         status.marked as u64,
     );
     let help = "Time since the least recently repaired slot completed anti-entropy.";
-    out.gauges("gyre_repair_age_seconds", help, oldest_seconds.map(|seconds| (&[][..], seconds)));
+    out.gauges("gyre_repair_age_seconds", help, repair_age_seconds.map(|seconds| (&[][..], seconds)));
 }

@@ -8,23 +8,23 @@ use std::time::Instant;
 
 use gyre_rdb::RdbWriter;
 
-use super::server::{ExpirySource, TEMPLATE, databases, for_each_key, libraries};
+use super::server::{ExpirySource, PROGRESS_TEMPLATE, databases, for_each_key, libraries};
 use super::{ImportError, ImportSummary, progress_bar, sink};
 use crate::operator::status::NodeClient;
 
 /// Writes all keys and functions to an RDB file, which appears at `path` only once it is complete.
 pub fn export(target: &NodeClient, path: &Path) -> Result<(), ImportError> {
     let started = Instant::now();
-    let mut part = path.as_os_str().to_owned();
-    part.push(".part");
-    let part = Path::new(&part);
-    let written = write(target, part).and_then(|summary| {
-        fs::rename(part, path).map_err(ImportError::io(path))?;
+    let mut partial_path = path.as_os_str().to_owned();
+    partial_path.push(".part");
+    let partial_path = Path::new(&partial_path);
+    let written = write(target, partial_path).and_then(|summary| {
+        fs::rename(partial_path, path).map_err(ImportError::io(path))?;
         Ok(summary)
     });
     if written.is_err() {
         // Best-effort cleanup: the file may not exist, and the original error is reported below.
-        let _ = fs::remove_file(part);
+        let _ = fs::remove_file(partial_path);
     }
     println!("{} in {:.1} s", written?.text(), started.elapsed().as_secs_f64());
     Ok(())
@@ -33,15 +33,15 @@ pub fn export(target: &NodeClient, path: &Path) -> Result<(), ImportError> {
 fn write(target: &NodeClient, path: &Path) -> Result<ImportSummary, ImportError> {
     let name = format!("{}:{}", target.host, target.port);
     let mut connection = sink::connect(target)?;
-    let io = ImportError::io(path);
+    let io_error = ImportError::io(path);
     // Owner-only access: the file contains all keys.
     let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
-    let mut file = RdbWriter::new(BufWriter::new(created.map_err(&io)?)).map_err(&io)?;
+    let mut file = RdbWriter::new(BufWriter::new(created.map_err(&io_error)?)).map_err(&io_error)?;
     for library in libraries(&mut connection).map_err(|error| target.error(&error))? {
-        file.library(&library).map_err(&io)?;
+        file.library(&library).map_err(&io_error)?;
     }
     let (databases, keys) = databases(&mut connection).map_err(|error| target.error(&error))?;
-    let (bar, mut summary) = (progress_bar(keys, TEMPLATE), ImportSummary::default());
+    let (bar, mut summary) = (progress_bar(keys, PROGRESS_TEMPLATE), ImportSummary::default());
     for db in databases {
         for_each_key(&mut connection, &name, (db, ExpirySource::Relative { skew_ms: 0 }), &bar, |key| {
             summary.keys += 1;
@@ -49,9 +49,9 @@ fn write(target: &NodeClient, path: &Path) -> Result<ImportSummary, ImportError>
             written.map_err(|error| ImportError::file(path, error))
         })?;
     }
-    let mut output = file.finish().map_err(&io)?;
-    output.flush().map_err(&io)?;
-    output.get_ref().sync_all().map_err(&io)?;
+    let mut output = file.finish().map_err(&io_error)?;
+    output.flush().map_err(&io_error)?;
+    output.get_ref().sync_all().map_err(&io_error)?;
     bar.finish_and_clear();
     Ok(summary)
 }

@@ -18,7 +18,7 @@ const KEY_BYTES_MAX: u64 = 4 << 30;
 /// Size of the read buffer.
 const BUFFER_BYTES: usize = 256 << 10;
 
-const TEMPLATE: &str = "{bar:30} {percent:>3} %  {bytes_per_sec}  {eta} left";
+const PROGRESS_TEMPLATE: &str = "{bar:30} {percent:>3} %  {bytes_per_sec}  {eta} left";
 
 /// Imports the file at `path`, or the files that the manifest in that directory lists. If a file is corrupt,
 /// nothing is written to `target`.
@@ -32,11 +32,11 @@ pub(super) fn import(
     for file in &files {
         length += fs::metadata(file).map_err(ImportError::io(file))?.len();
     }
-    let bar = progress_bar(2 * length, TEMPLATE);
+    let bar = progress_bar(2 * length, PROGRESS_TEMPLATE);
     let mut needs_staging = false;
     for file in &files {
         // A pipe can be read only once, so it is checked while it is staged.
-        needs_staging |= !file.is_file() || check(file, files.last() == Some(file), &bar)?;
+        needs_staging |= !file.is_file() || validate_file(file, files.last() == Some(file), &bar)?;
     }
     let mut summary = ImportSummary::default();
     if needs_staging {
@@ -45,7 +45,9 @@ pub(super) fn import(
         // Keys are counted when they reach the cluster.
         summary.keys = 0;
         summary.add(
-            replay.copy_to(target, keep_existing, &summary.incomplete).map_err(ImportError::unfinished)?,
+            replay
+                .copy_to(target, keep_existing, &summary.incomplete_keys)
+                .map_err(ImportError::unfinished)?,
         );
         return Ok(summary);
     }
@@ -88,11 +90,11 @@ fn begins_with_dump(input: &mut impl BufRead) -> bool {
 
 /// Validates all of `file`, and returns whether it has commands. As in Redis, only the last file may end
 /// within a command.
-fn check(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, ImportError> {
-    let (mut input, failed) = (open(file, bar)?, |error| ImportError::file(file, error));
+fn validate_file(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, ImportError> {
+    let (mut input, to_error) = (open(file, bar)?, |error| ImportError::file(file, error));
     if begins_with_dump(&mut input) {
-        let mut dump = gyre_rdb::RdbReader::open(input, KEY_BYTES_MAX).map_err(failed)?;
-        dump.try_for_each(|item| item.map(drop)).map_err(failed)?;
+        let mut dump = gyre_rdb::RdbReader::open(input, KEY_BYTES_MAX).map_err(to_error)?;
+        dump.try_for_each(|item| item.map(drop)).map_err(to_error)?;
         input = dump.into_input();
     }
     let mut has_commands = false;
@@ -104,7 +106,7 @@ fn check(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, ImportEr
             Ok(_) => has_commands = true,
             // The replay reports the truncation.
             Err(gyre_rdb::Error::Truncated) if is_last => has_commands = true,
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(to_error(error)),
         }
     }
     Ok(has_commands)
@@ -143,8 +145,8 @@ fn import_dump<R: BufRead>(
     deadline: fn(u64) -> u64,
     summary: &mut ImportSummary,
 ) -> Result<R, ImportError> {
-    let failed = |error| ImportError::file(path, error);
-    let mut file = gyre_rdb::RdbReader::open(input, KEY_BYTES_MAX).map_err(failed)?;
+    let to_error = |error| ImportError::file(path, error);
+    let mut file = gyre_rdb::RdbReader::open(input, KEY_BYTES_MAX).map_err(to_error)?;
     let mut sink = Sink::open(target, keep_existing)?;
     let mut error = None;
     for item in file.by_ref() {
@@ -155,7 +157,7 @@ fn import_dump<R: BufRead>(
         }
     }
     summary.add(sink.finish()?);
-    error.map_or_else(|| Ok(file.into_input()), |error| Err(failed(error)))
+    error.map_or_else(|| Ok(file.into_input()), |error| Err(to_error(error)))
 }
 
 fn put(

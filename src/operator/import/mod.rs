@@ -32,7 +32,7 @@ use super::status::NodeClient;
 const EXAMPLES_MAX: usize = 10;
 
 /// Printed before the import starts, because a process that gets SIGKILL cannot print anything.
-const NOTICE: &str = "Importing. If no summary follows, keys are missing: run the same command again.";
+const START_NOTICE: &str = "Importing. If no summary follows, keys are missing: run the same command again.";
 /// The state of the cluster after an import has stopped early.
 const UNFINISHED: &str = "The import is unfinished: keys are missing, but every key that was written is complete and has the right \
                           TTL. Run the same command again to finish it";
@@ -49,7 +49,7 @@ pub struct ImportSummary {
     examples: Vec<String>,
     /// Database and name of keys that failed. A staging node may hold a partial value for them, which must
     /// not be copied.
-    incomplete: HashSet<(u64, Vec<u8>)>,
+    incomplete_keys: HashSet<(u64, Vec<u8>)>,
 }
 
 impl ImportSummary {
@@ -64,7 +64,7 @@ impl ImportSummary {
 
     fn fail_key(&mut self, db: u64, key: &[u8], reason: &str) {
         self.fail(key, reason);
-        self.incomplete.insert((db, key.to_vec()));
+        self.incomplete_keys.insert((db, key.to_vec()));
     }
 
     pub fn add(&mut self, other: ImportSummary) {
@@ -72,7 +72,7 @@ impl ImportSummary {
         self.existing += other.existing;
         self.commands += other.commands;
         self.failed += other.failed;
-        self.incomplete.extend(other.incomplete);
+        self.incomplete_keys.extend(other.incomplete_keys);
         self.examples.extend(other.examples);
         self.examples.truncate(EXAMPLES_MAX);
     }
@@ -108,7 +108,7 @@ pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<
     report_signals().map_err(ImportError::Signals)?;
     // Connect first, so that a wrong address or password is reported before a long replay.
     target.connect()?;
-    eprintln!("{NOTICE}");
+    eprintln!("{START_NOTICE}");
     let summary = if is_server {
         server::import(target, source, keep_existing).map_err(ImportError::unfinished)?
     } else {

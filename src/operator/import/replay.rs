@@ -19,7 +19,7 @@ use redis::{Cmd, Connection, ConnectionLike, ServerError, Value};
 
 use super::server::{self, ExpirySource};
 use super::sink::{self, Sink, is_permanent};
-use super::staging::Staging;
+use super::staging::StagingNode;
 use super::{ImportError, ImportSummary, progress_bar};
 use crate::client::table::{self, Command};
 use crate::operator::status::NodeClient;
@@ -42,7 +42,7 @@ type CommandArgs = Vec<Vec<u8>>;
 /// The replay of one append-only file, which may consist of several files.
 pub(super) struct AofReplay {
     connection: Connection,
-    staging: Staging,
+    staging: StagingNode,
     /// The selected database.
     db: u64,
     /// Encoded commands that have not been sent yet.
@@ -53,7 +53,7 @@ pub(super) struct AofReplay {
 
 impl AofReplay {
     pub(super) fn start() -> Result<AofReplay, ImportError> {
-        let staging = Staging::start()?;
+        let staging = StagingNode::start()?;
         let connection = sink::connect(&staging.target).map_err(ImportError::staging)?;
         Ok(AofReplay { connection, staging, db: 0, packed: Vec::new(), pending: Vec::new() })
     }
@@ -123,7 +123,7 @@ impl AofReplay {
         for ((db, command), reply) in self.pending.drain(..).zip(replies.map_err(ImportError::staging)?) {
             let args = command.args();
             let label = || args.iter().take(2).collect::<Vec<_>>().join(&b' ');
-            let (mut reason, is_diverged) = match reply {
+            let (mut reason, has_diverged) = match reply {
                 // After a rejected SELECT the following commands would change another database.
                 Value::ServerError(error) if !is_permanent(&error) || is_keyword(args.arg(0), "select") => {
                     return Err(ImportError::staging(format!(
@@ -131,23 +131,23 @@ impl AofReplay {
                         String::from_utf8_lossy(&label())
                     )));
                 }
-                _ if reads_incomplete_key(db, args, &summary.incomplete) => {
+                _ if reads_incomplete_key(db, args, &summary.incomplete_keys) => {
                     ("the command reads a key that is skipped".into(), true)
                 }
-                Value::ServerError(error) => (sink::text(&error), !fails_in_redis_too(&error)),
+                Value::ServerError(error) => (sink::error_text(&error), !fails_in_redis_too(&error)),
                 _ => {
                     summary.commands += 1;
                     continue;
                 }
             };
-            for (db, key) in written_keys(db, args).into_iter().filter(|_| is_diverged) {
+            for (db, key) in written_keys(db, args).into_iter().filter(|_| has_diverged) {
                 reason += &match key == args.arg(1) {
                     true => format!("; this key of database {db} is skipped"),
                     false => format!("; key {} of database {db} is skipped", key.escape_ascii()),
                 };
-                summary.incomplete.insert((db, key.to_vec()));
+                summary.incomplete_keys.insert((db, key.to_vec()));
             }
-            if is_diverged && table::find_by_args(args).is_some_and(Command::runs_script) {
+            if has_diverged && table::find_by_args(args).is_some_and(Command::runs_script) {
                 reason +=
                     "; keys that the script writes without declaring them are imported without its changes";
             }
@@ -169,7 +169,8 @@ impl AofReplay {
             sink::load_library(target, &library, &mut summary)?;
         }
         let (databases, keys) = server::databases(connection).map_err(ImportError::staging)?;
-        let (mut sink, bar) = (Sink::open(target, keep_existing)?, progress_bar(keys, server::TEMPLATE));
+        let (mut sink, bar) =
+            (Sink::open(target, keep_existing)?, progress_bar(keys, server::PROGRESS_TEMPLATE));
         for db in databases {
             server::for_each_key(connection, STAGING_NAME, (db, ExpirySource::Absolute), &bar, |mut key| {
                 if !incomplete.is_empty() && incomplete.contains(&(db, key.name.clone())) {
@@ -223,7 +224,7 @@ fn reads_incomplete_key(db: u64, args: Args<'_>, incomplete: &HashSet<(u64, Vec<
 /// Whether the key's value caused the error. Redis then leaves the key unchanged as well, so the staged value
 /// is still right.
 fn fails_in_redis_too(error: &ServerError) -> bool {
-    error.code() == "WRONGTYPE" || sink::text(error).starts_with("value is not")
+    error.code() == "WRONGTYPE" || sink::error_text(error).starts_with("value is not")
 }
 
 /// Postpones the absolute deadline in a command, if it has one.

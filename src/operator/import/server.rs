@@ -31,7 +31,7 @@ const PIPELINE_REPLY_BYTES: usize = 4 << 20;
 const STRING_BYTES_MAX: u64 = 1 << 30;
 
 /// The progress bar for a copy of keys.
-pub(super) const TEMPLATE: &str = "{bar:30} {human_pos} of {human_len} keys  {per_sec}  {eta} left";
+pub(super) const PROGRESS_TEMPLATE: &str = "{bar:30} {human_pos} of {human_len} keys  {per_sec}  {eta} left";
 
 /// A key read from a server.
 pub(super) struct DumpedKey {
@@ -47,11 +47,11 @@ impl DumpedKey {
     pub(super) fn put(&self, db: u64, sink: &mut Sink) -> Result<(), ImportError> {
         // Type 0 is a string, which SET writes faster than RESTORE.
         let string = self.payload.starts_with(&[0]).then(|| restore(&self.payload, STRING_BYTES_MAX));
-        let content = match &string {
+        let value = match &string {
             Some(Ok(gyre_rdb::Value::String(string))) => ImportValue::String(string),
             _ => ImportValue::Dumped(&self.payload),
         };
-        sink.put(db, &self.name, self.expiry_ms, content)
+        sink.put(db, &self.name, self.expiry_ms, value)
     }
 }
 
@@ -105,8 +105,8 @@ pub(super) fn import(
 ) -> Result<ImportSummary, ImportError> {
     let info = url.into_connection_info().map_err(|error| ImportError::server(url, &error))?;
     let name = info.addr().to_string();
-    let failed = |error: RedisError| ImportError::server(&name, &error);
-    let mut first = connect(info.clone()).map_err(failed)?;
+    let to_error = |error: RedisError| ImportError::server(&name, &error);
+    let mut first = connect(info.clone()).map_err(to_error)?;
     let mut summary = ImportSummary::default();
     match libraries(&mut first) {
         Ok(libraries) => {
@@ -115,12 +115,12 @@ pub(super) fn import(
         Err(error) if error.code().is_some() => {
             summary.fail(b"functions (FUNCTION LIST)", &error.to_string());
         }
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(to_error(error)),
     }
-    let (mut sink, expiries) = (Sink::open(target, keep_existing)?, ExpirySource::for_target(target));
-    let master_addresses = masters(&mut first, info.addr()).map_err(failed)?;
+    let (mut sink, expiry_source) = (Sink::open(target, keep_existing)?, ExpirySource::for_target(target));
+    let master_addresses = masters(&mut first, info.addr()).map_err(to_error)?;
     if master_addresses.is_empty() {
-        import_from(&mut first, &name, database(url), expiries, &mut sink)?;
+        import_from(&mut first, &name, database(url), expiry_source, &mut sink)?;
     }
     for (host, port) in master_addresses {
         let name = format!("{host}:{port}");
@@ -132,7 +132,7 @@ pub(super) fn import(
         };
         let connection = connect(info.clone().set_addr(address));
         let mut connection = connection.map_err(|error| ImportError::server(&name, &error))?;
-        import_from(&mut connection, &name, None, expiries, &mut sink)?;
+        import_from(&mut connection, &name, None, expiry_source, &mut sink)?;
     }
     summary.add(sink.finish()?);
     Ok(summary)
@@ -155,7 +155,7 @@ fn import_from(
     connection: &mut Connection,
     name: &str,
     only_db: Option<u64>,
-    expiries: ExpirySource,
+    expiry_source: ExpirySource,
     sink: &mut Sink,
 ) -> Result<(), ImportError> {
     let found = match only_db {
@@ -163,9 +163,9 @@ fn import_from(
         None => databases(connection),
     };
     let (databases, keys) = found.map_err(|error| ImportError::server(name, &error))?;
-    let bar = progress_bar(keys, TEMPLATE);
+    let bar = progress_bar(keys, PROGRESS_TEMPLATE);
     for db in databases {
-        for_each_key(connection, name, (db, expiries), &bar, |key| key.put(db, sink))?;
+        for_each_key(connection, name, (db, expiry_source), &bar, |key| key.put(db, sink))?;
     }
     bar.finish_and_clear();
     Ok(())
@@ -243,20 +243,20 @@ pub(super) fn libraries(connection: &mut Connection) -> Result<Vec<Vec<u8>>, Red
 pub(super) fn for_each_key(
     connection: &mut Connection,
     name: &str,
-    (db, expiries): (u64, ExpirySource),
+    (db, expiry_source): (u64, ExpirySource),
     bar: &ProgressBar,
     mut visit: impl FnMut(DumpedKey) -> Result<(), ImportError>,
 ) -> Result<(), ImportError> {
-    let failed = |error: RedisError| ImportError::server(name, &error);
-    redis::cmd("SELECT").arg(db).exec(connection).map_err(failed)?;
+    let to_error = |error: RedisError| ImportError::server(name, &error);
+    redis::cmd("SELECT").arg(db).exec(connection).map_err(to_error)?;
     let (mut next, mut names): (u64, Vec<Vec<u8>>) =
-        redis::cmd("SCAN").arg(0).arg("COUNT").arg(SCAN_COUNT).query(connection).map_err(failed)?;
+        redis::cmd("SCAN").arg(0).arg("COUNT").arg(SCAN_COUNT).query(connection).map_err(to_error)?;
     let mut pipeline_keys = PIPELINE_KEYS_INITIAL;
     while !names.is_empty() || next != 0 {
         let remaining = names.split_off(pipeline_keys.min(names.len()));
         let mut pipe = redis::pipe();
         for name in &names {
-            pipe.cmd("DUMP").arg(name).cmd(expiries.command()).arg(name);
+            pipe.cmd("DUMP").arg(name).cmd(expiry_source.command()).arg(name);
         }
         // Pipeline the next `SCAN` with the last keys of the current page.
         let includes_scan = remaining.is_empty() && next != 0;
@@ -265,9 +265,9 @@ pub(super) fn for_each_key(
         }
         let count = names.len() * 2 + usize::from(includes_scan);
         let replies =
-            connection.req_packed_commands(&pipe.get_packed_pipeline(), 0, count).map_err(failed)?;
-        let mut replies = replies.into_iter().map(|reply| reply.extract_error().map_err(failed));
-        let (mut bytes, keys, origin_ms) = (0, names.len(), expiries.origin_ms());
+            connection.req_packed_commands(&pipe.get_packed_pipeline(), 0, count).map_err(to_error)?;
+        let mut replies = replies.into_iter().map(|reply| reply.extract_error().map_err(to_error));
+        let (mut bytes, keys, origin_ms) = (0, names.len(), expiry_source.origin_ms());
         for name in names {
             let (payload, ttl) = (replies.next().transpose()?, replies.next().transpose()?);
             bar.inc(1);
@@ -280,7 +280,7 @@ pub(super) fn for_each_key(
         }
         names = remaining;
         if let Some(page) = replies.next() {
-            (next, names) = redis::from_redis_value(page?).map_err(|error| failed(error.into()))?;
+            (next, names) = redis::from_redis_value(page?).map_err(|error| to_error(error.into()))?;
         }
         pipeline_keys = (keys * PIPELINE_REPLY_BYTES)
             .checked_div(bytes)

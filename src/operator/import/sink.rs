@@ -69,9 +69,9 @@ impl Sink {
         db: u64,
         key: &[u8],
         expiry_ms: Option<u64>,
-        content: ImportValue<'_>,
+        value: ImportValue<'_>,
     ) -> Result<(), ImportError> {
-        self.send(db, key, &command(key, expiry_ms, content, self.keep_existing))
+        self.send(db, key, &command(key, expiry_ms, value, self.keep_existing))
     }
 
     /// Queues `command`, which writes `key` in database `db`. It may be executed more than once.
@@ -116,10 +116,10 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 /// The command that writes a key.
-fn command(key: &[u8], expiry_ms: Option<u64>, content: ImportValue<'_>, keep_existing: bool) -> Cmd {
+fn command(key: &[u8], expiry_ms: Option<u64>, value: ImportValue<'_>, keep_existing: bool) -> Cmd {
     // SET rejects 0, and for RESTORE it means no deadline.
     let expiry_ms = expiry_ms.map(|at| at.max(1));
-    match content {
+    match value {
         ImportValue::String(string) => {
             let mut set = redis::cmd("SET");
             set.arg(key).arg(string);
@@ -164,7 +164,7 @@ pub(super) fn load_library(
     let replies = connect(target)?.req_packed_commands(&load.get_packed_command(), 0, 1);
     if let Some(Value::ServerError(error)) = replies.map_err(|error| target.error(&error))?.first() {
         let name = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
-        summary.fail(name, &text(error));
+        summary.fail(name, &error_text(error));
     }
     Ok(())
 }
@@ -218,7 +218,7 @@ impl BatchWriter {
         // wrong database.
         let selected = self.send_pipeline(&redis::cmd("SELECT").arg(batch.db).get_packed_command(), 1)?;
         if let Some(Value::ServerError(error)) = selected.first() {
-            let reason = format!("database {}: {}", batch.db, text(error));
+            let reason = format!("database {}: {}", batch.db, error_text(error));
             batch.keys.iter().for_each(|key| lock(&self.summary).fail(key, &reason));
             return Ok(());
         }
@@ -227,7 +227,7 @@ impl BatchWriter {
         for (key, reply) in batch.keys.iter().zip(&replies) {
             match reply {
                 Value::ServerError(error) if error.code() == "BUSYKEY" => summary.existing += 1,
-                Value::ServerError(error) => summary.fail_key(batch.db, key, &text(error)),
+                Value::ServerError(error) => summary.fail_key(batch.db, key, &error_text(error)),
                 Value::Nil => summary.existing += 1,
                 _ => summary.keys += 1,
             }
@@ -243,7 +243,7 @@ pub(super) fn is_permanent(error: &ServerError) -> bool {
 }
 
 /// The server's error message.
-pub(super) fn text(error: &ServerError) -> String {
+pub(super) fn error_text(error: &ServerError) -> String {
     error.details().unwrap_or(error.code()).to_string()
 }
 
@@ -253,8 +253,8 @@ mod tests {
 
     #[test]
     fn keys_are_written_with_idempotent_commands() {
-        let line = |expiry, content, keep_existing| {
-            let packed = command(b"k", expiry, content, keep_existing).get_packed_command();
+        let line = |expiry, value, keep_existing| {
+            let packed = command(b"k", expiry, value, keep_existing).get_packed_command();
             let text = String::from_utf8(packed).unwrap();
             text.split("\r\n").skip(2).step_by(2).collect::<Vec<_>>().join(" ")
         };

@@ -44,16 +44,16 @@ const SETTINGS: [(&str, &str); 12] = [
 ];
 
 /// A running staging node. Dropping it stops the node and removes its data.
-pub(super) struct Staging {
+pub(super) struct StagingNode {
     /// Its address and its random password.
     pub(super) target: NodeClient,
     supervisor: Child,
 }
 
-impl Staging {
+impl StagingNode {
     /// Starts an empty node in the system's temporary directory, and waits until it accepts writes.
-    pub(super) fn start() -> Result<Staging, ImportError> {
-        let mut staging = Staging::spawn().map_err(ImportError::staging)?;
+    pub(super) fn start() -> Result<StagingNode, ImportError> {
+        let mut staging = StagingNode::spawn().map_err(ImportError::staging)?;
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             // A write is rejected until the node has bootstrapped and trusts its clock.
@@ -69,7 +69,7 @@ impl Staging {
         }
     }
 
-    fn spawn() -> io::Result<Staging> {
+    fn spawn() -> io::Result<StagingNode> {
         let (port, peer_port) = free_ports()?;
         let password = random_name();
         let mut command = Command::new(std::env::current_exe()?);
@@ -87,11 +87,11 @@ impl Staging {
         command.arg(SUPERVISOR_COMMAND).stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
         let host = Ipv4Addr::LOCALHOST.to_string();
         let target = NodeClient { host, port, user: None, password: Some(password), tls: None };
-        Ok(Staging { target, supervisor: command.spawn()? })
+        Ok(StagingNode { target, supervisor: command.spawn()? })
     }
 }
 
-impl Drop for Staging {
+impl Drop for StagingNode {
     fn drop(&mut self) {
         // `wait` closes the supervisor's standard input first. The supervisor prints its own errors.
         let _ = self.supervisor.wait();

@@ -14,7 +14,7 @@ use super::{CliError, NodeClient, field, json, print, table};
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Number of consecutive idle polls that count as done. Work that one node has just requested from another
 /// appears only at the next poll.
-const DONE_POLLS: u32 = 3;
+const IDLE_POLLS_UNTIL_DONE: u32 = 3;
 
 /// The data to repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,9 +40,9 @@ pub fn run(target: &NodeClient, scope: RepairScope, as_json: bool) -> Result<(),
     };
     let targets = if scope == RepairScope::Node { vec![target.clone()] } else { target.live_nodes()? };
     target.query(args)?;
-    let mut bars = Bars::new(!as_json && io::stderr().is_terminal());
-    let (mut done, mut down) = (0, BTreeSet::new());
-    while done < DONE_POLLS {
+    let mut bars = ProgressBars::new(!as_json && io::stderr().is_terminal());
+    let (mut idle_polls, mut down) = (0, BTreeSet::new());
+    while idle_polls < IDLE_POLLS_UNTIL_DONE {
         thread::sleep(POLL_INTERVAL);
         let mut is_busy = false;
         down.clear();
@@ -51,7 +51,7 @@ pub fn run(target: &NodeClient, scope: RepairScope, as_json: bool) -> Result<(),
             is_busy |= bars.show(&status);
             down.extend(peers_down(&status));
         }
-        done = if is_busy { 0 } else { done + 1 };
+        idle_polls = if is_busy { 0 } else { idle_polls + 1 };
     }
     bars.finish();
     status(target, as_json)?;
@@ -72,14 +72,14 @@ pub fn status(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
 }
 
 /// One progress bar per anti-entropy session.
-struct Bars {
+struct ProgressBars {
     all: Option<MultiProgress>,
     bars: BTreeMap<(String, String), ProgressBar>,
 }
 
-impl Bars {
-    fn new(is_shown: bool) -> Bars {
-        Bars { all: is_shown.then(MultiProgress::new), bars: BTreeMap::new() }
+impl ProgressBars {
+    fn new(is_shown: bool) -> ProgressBars {
+        ProgressBars { all: is_shown.then(MultiProgress::new), bars: BTreeMap::new() }
     }
 
     /// Updates the bars from one node's status. Returns whether the node has running or waiting sessions.
@@ -93,7 +93,7 @@ impl Bars {
             if state == "running" {
                 let message = format!(
                     "{} with {}: {} rows in, {} out",
-                    short(&node),
+                    short_id(&node),
                     field(peer, "address"),
                     field(peer, "rows-pulled"),
                     field(peer, "rows-pushed")
@@ -183,7 +183,7 @@ fn count(object: &Json, name: &str) -> u64 {
 }
 
 /// An abbreviated node ID.
-fn short(id: &str) -> &str {
+fn short_id(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }
 
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_shows_a_line_for_each_peer() {
+    fn the_repair_status_shows_a_line_for_each_peer() {
         let text = text(&status("running"));
         assert!(text.contains("every 600 s"), "{text}");
         let line: Vec<&str> =
@@ -259,7 +259,8 @@ mod tests {
     fn a_terminal_shows_a_bar_for_each_running_session() {
         let terminal = Terminal::default();
         let target = ProgressDrawTarget::term_like(Box::new(terminal.clone()));
-        let mut bars = Bars { all: Some(MultiProgress::with_draw_target(target)), bars: BTreeMap::default() };
+        let mut bars =
+            ProgressBars { all: Some(MultiProgress::with_draw_target(target)), bars: BTreeMap::default() };
         let shown = || terminal.0.lock().unwrap().clone();
         bars.show(&status("waiting"));
         assert_eq!(shown(), "", "a waiting session has no bar");
@@ -282,7 +283,7 @@ mod tests {
 
     #[test]
     fn a_repair_is_done_when_no_session_is_running_or_waiting() {
-        let mut bars = Bars::new(false);
+        let mut bars = ProgressBars::new(false);
         let busy = ["running", "waiting", "idle", "down"].map(|state| bars.show(&status(state)));
         assert_eq!(busy, [true, true, false, false]);
     }

@@ -75,11 +75,16 @@ fn run_ui(
 }
 
 fn draw(frame: &mut Frame<'_>, overview: &Overview) {
-    let head = head(overview);
-    let heights = [Length(cells(head.height())), Max(cells(overview.nodes.len() + 1)), Fill(1), Fill(1)];
+    let headline = headline(overview);
+    let heights = [
+        Length(terminal_cells(headline.height())),
+        Max(terminal_cells(overview.nodes.len() + 1)),
+        Fill(1),
+        Fill(1),
+    ];
     let [top, upper, middle, bottom] = Layout::vertical(heights).spacing(1).areas(frame.area());
     let [left, right] = Layout::horizontal([Fill(1); 2]).spacing(2).areas(middle);
-    frame.render_widget(head, top);
+    frame.render_widget(headline, top);
 
     let header = [
         "NODE",
@@ -120,8 +125,8 @@ fn draw(frame: &mut Frame<'_>, overview: &Overview) {
         .render_widget(table(&["SLOW COMMAND", "TOOK", "AGO", "NODE", "CLIENT"], slow, bottom.width), bottom);
 }
 
-fn head(
-    Overview { cluster, state, reason, traffic, transition: change, warnings, .. }: &Overview,
+fn headline(
+    Overview { cluster, state, reason, traffic, transition, warnings, .. }: &Overview,
 ) -> Text<'static> {
     let color = if state == "ok" { Color::Green } else { Color::Red };
     let (calls, errors, p99) = (traffic.per_second, traffic.errors_per_second, micros(traffic.p99_us));
@@ -129,7 +134,7 @@ fn head(
         format!("{cluster} ").bold() + format!("{state}: {reason}").fg(color),
         format!("{calls:.0} calls/s, {errors:.0} errors/s, p99 {p99}").bold() + "   q quits".dim(),
     ]);
-    text.extend(change.iter().chain(warnings).map(|note| note.clone().yellow()));
+    text.extend(transition.iter().chain(warnings).map(|note| note.clone().yellow()));
     text
 }
 
@@ -159,14 +164,15 @@ fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>, width: u16) -
     let rows: Vec<_> = rows.collect();
     let widest = |column: usize| {
         let texts = rows.iter().chain([&header]).filter_map(|row| row.get(column));
-        cells(texts.map(|text| text.chars().count()).max().unwrap_or(0))
+        terminal_cells(texts.map(|text| text.chars().count()).max().unwrap_or(0))
     };
-    let names = widest(0).min(width.div_ceil(2));
-    let figures = (1..header.len()).map(widest).scan(width - names, |left, wanted| {
-        *left = left.checked_sub(wanted.saturating_add(2))?;
-        Some(Length(wanted))
-    });
-    let widths: Vec<_> = [Min(names)].into_iter().chain(figures).collect();
+    let name_width = widest(0).min(width.div_ceil(2));
+    let number_widths =
+        (1..header.len()).map(widest).scan(width - name_width, |remaining_width, column_width| {
+            *remaining_width = remaining_width.checked_sub(column_width.saturating_add(2))?;
+            Some(Length(column_width))
+        });
+    let widths: Vec<_> = [Min(name_width)].into_iter().chain(number_widths).collect();
     let row = |texts: Vec<String>| {
         let lines = texts.into_iter().take(widths.len()).map(Line::from).enumerate();
         Row::new(lines.map(|(column, line)| if column == 0 { line } else { line.right_aligned() }))
@@ -174,7 +180,7 @@ fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>, width: u16) -
     Table::new(rows.into_iter().map(row), &widths).header(row(header).reversed()).column_spacing(2)
 }
 
-fn cells(count: usize) -> u16 {
+fn terminal_cells(count: usize) -> u16 {
     u16::try_from(count).unwrap_or(u16::MAX)
 }
 

@@ -13,7 +13,7 @@ use super::{CliError, NodeClient, field, json, print, table};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive idle polls that count as done: five seconds, because a node that has just started
 /// may not be known yet.
-const DONE_POLLS: u32 = 10;
+const IDLE_POLLS_UNTIL_DONE: u32 = 10;
 
 /// Output options.
 #[derive(Clone, Copy, Debug)]
@@ -43,12 +43,12 @@ pub fn request_change(target: &NodeClient, args: &[&str], output: OutputOptions)
 fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
     let style = ProgressStyle::with_template("{bar:30} {percent:>3} %  {elapsed}, {eta} left  {msg}");
     let bar = ProgressBar::new(100).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-    let mut done = 0;
-    while done < DONE_POLLS {
+    let mut idle_polls = 0;
+    while idle_polls < IDLE_POLLS_UNTIL_DONE {
         thread::sleep(POLL_INTERVAL);
         let status = json(&target.query(&["GYRE", "TOPOLOGY"])?);
         let is_busy = status.get("changing").and_then(Json::as_bool) == Some(true);
-        done = if is_busy { 0 } else { done + 1 };
+        idle_polls = if is_busy { 0 } else { idle_polls + 1 };
         bar.set_position(percent(&status));
         bar.set_message(format!("{}: {}", field(&status, "step"), field(&status, "waiting")));
     }
@@ -98,9 +98,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_shows_the_step_its_blocker_and_each_node() {
+    fn the_output_shows_the_step_what_it_waits_for_and_each_node() {
         let status = serde_json::json!({
-            "epoch": 2, "replication-factor": 3, "step": "fill", "waiting": "waiting for node 00ab",
+            "epoch": 2, "replication-factor": 3, "step": "streaming", "waiting": "waiting for node 00ab",
             "nodes": [
                 {"address": "a:1", "state": "active", "percent": 100, "id": "1"},
                 {"address": "b:2", "state": "joining", "percent": 25, "bytes": 2048, "bytes-per-second": 1024,
@@ -109,7 +109,7 @@ mod tests {
         });
         let shown = text(&status);
         for part in [
-            "fill: 25 %",
+            "streaming: 25 %",
             "Waiting  waiting for node 00ab",
             "b:2      joining  25 %    2.00 KiB  1.00 KiB/s  6 s",
         ] {

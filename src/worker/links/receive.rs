@@ -229,7 +229,7 @@ fn process_messages(
     direction: LinkDirection,
 ) -> Result<(), String> {
     let messages: Vec<_> = batch.iter().map(|incoming| Message::decode(&incoming.payload)).collect();
-    let read = messages.iter().filter_map(|message| message.as_ref().ok()?.key_read());
+    let read = messages.iter().filter_map(|message| message.as_ref().ok()?.key_to_read());
     tick.node.store.prefetch(read.map(|key| key.hash64()));
     for (incoming, message) in batch.iter().zip(messages) {
         process_message(tick, incoming, message, peer, direction)?;
@@ -290,7 +290,7 @@ fn process_message(
             }
             LinkDirection::Outbound(link) | LinkDirection::Inbound(link) => {
                 if let Message::Repair { record, .. } = &message
-                    && record.is_plain()
+                    && record.is_register_only()
                     && record.encoded().len() >= LARGE_VALUE_BYTES
                 {
                     // Share the record's buffer, so that storing it needs no further copy.
@@ -355,7 +355,7 @@ fn process_clock_message(
             tick.node.peers.record_pong(peer.identity.node, peer.identity.instance, MonoMicros(nonce));
             if let Some(reading) = reading {
                 let (peer, sent_at, hlc) = (peer.identity.node, MonoMicros(nonce), incoming.hlc);
-                tick.node.notify_control(ControlInput::Clock { peer, sent_at, reading, hlc });
+                tick.node.notify_control(ControlInput::ClockReading { peer, sent_at, reading, hlc });
             }
         }
         Message::Ping { nonce } => {

@@ -21,7 +21,7 @@ fn operations_decode_in_insertion_order() {
     batch.push(&row(None));
     batch.push(&row(Some(7)));
     batch.put_meta("name", b"bytes");
-    batch.hint(5, row(None).key, Hlc(9), 4);
+    batch.put_hint(5, row(None).key, Hlc(9), 4);
     batch.delete(Family::Rows, b"row");
     batch.delete(Family::Hints, b"hint");
     assert_eq!((batch.len(), batch.newest()), (2, Hlc(9)));
@@ -86,7 +86,7 @@ fn decoding_a_truncated_batch_ends_with_an_error() {
     for end in HEADER_BYTES + 1..encoded.len() {
         let results: Vec<_> = operations(&encoded[..end]).collect();
         assert!(results.len() <= 2);
-        let is_cut_between = results.iter().all(Result::is_ok) && results.len() == 1;
-        assert!(is_cut_between || results.last().is_some_and(Result::is_err), "cut at {end}");
+        let ends_between_operations = results.iter().all(Result::is_ok) && results.len() == 1;
+        assert!(ends_between_operations || results.last().is_some_and(Result::is_err), "cut at {end}");
     }
 }

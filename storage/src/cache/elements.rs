@@ -16,7 +16,7 @@ pub(super) fn merge(entry: &mut Entry, row: &Row<'_>, visibility: &Visibility) -
         |entry: &Entry| visibility.effective_expiry(row.key.slot(), row.key.db, entry.record());
     let before = effective_expiry(entry);
     let base = entry.record_base().max(visibility.flush_version(row.key.db));
-    let new = || Arc::new(Collection::from(Elements::default().above(base)));
+    let new = || Arc::new(Collection::from(Elements::default().newer_than(base)));
     let elements = Arc::make_mut(entry.collection.get_or_insert_with(new)).elements_mut();
     // Drop flushed elements once here, instead of filtering them in every read.
     elements.raise_base(base);

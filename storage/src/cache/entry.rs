@@ -53,9 +53,9 @@ pub(super) fn merge_into(
 ) -> Option<ExpiryTransition> {
     let record = entry.record();
     put_entry_key(scratch, row.key);
-    if row.cell == Cell::Register && record.is_plain() {
+    if row.cell == Cell::Register && record.is_register_only() {
         let new = Register::of(row)?;
-        if record.register().is_some_and(|own| !own.is_superseded_by(&new)) {
+        if record.register().is_some_and(|existing| !existing.is_superseded_by(&new)) {
             return None;
         }
         encode_row(row, scratch);
@@ -80,7 +80,7 @@ pub(super) fn merge_into(
         before
     } else {
         let head = Record::from_shared(&Arc::from(scratch.as_slice()), entry.start as usize);
-        let elements = record.elements().map(|elements| elements.above(head.base())).unwrap_or_default();
+        let elements = record.elements().map(|elements| elements.newer_than(head.base())).unwrap_or_default();
         effective_expiry(head.with_elements(elements))
     };
     Some(ExpiryTransition { before: Some(before), after })

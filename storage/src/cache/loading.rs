@@ -16,7 +16,7 @@ use crate::row::Row;
 
 /// The key that is being loaded. Only one load runs at a time.
 #[derive(Debug, Default)]
-pub(super) struct Loading(Mutex<Option<PendingLoad>>);
+pub(super) struct CurrentLoad(Mutex<Option<PendingLoad>>);
 
 #[derive(Debug)]
 struct PendingLoad {
@@ -29,7 +29,7 @@ struct PendingLoad {
     read: Option<Record>,
 }
 
-impl Loading {
+impl CurrentLoad {
     /// Buffers a finished `row`, whose key hashes to `hash`, if it belongs to the key being loaded.
     pub(super) fn buffer_row(&self, hash: u64, row: &Row<'_>) {
         if let Some(load) = self.0.lock().as_mut().filter(|load| load.hash == hash)
@@ -46,9 +46,10 @@ impl RowCache {
     pub(crate) fn begin_loading(&self, key: KeyRef<'_>) {
         let hash = key.hash64();
         let _stripe = self.stripes[GroupLocation::of(hash).stripe].lock();
-        let mut name = Vec::with_capacity(1 + key.key.len());
-        put_entry_key(&mut name, key);
-        *self.loading.0.lock() = Some(PendingLoad { hash, key: name, buffered: Record::ABSENT, read: None });
+        let mut entry_key = Vec::with_capacity(1 + key.key.len());
+        put_entry_key(&mut entry_key, key);
+        *self.loading.0.lock() =
+            Some(PendingLoad { hash, key: entry_key, buffered: Record::ABSENT, read: None });
         self.is_loading.store(true, Ordering::SeqCst);
     }
 
@@ -73,19 +74,19 @@ impl RowCache {
         let mut loading = self.loading.0.lock();
         let is_read = loading
             .as_ref()
-            .is_some_and(|it| GroupLocation::of(it.hash).group == location.group && it.read.is_some());
+            .is_some_and(|load| GroupLocation::of(load.hash).group == location.group && load.read.is_some());
         if !is_read || group.started.load(Ordering::SeqCst) != group.finished.load(Ordering::SeqCst) {
             return;
         }
-        let Some(PendingLoad { hash, key: name, buffered, read: Some(record) }) = loading.take() else {
+        let Some(PendingLoad { hash, key: entry_key, buffered, read: Some(record) }) = loading.take() else {
             return;
         };
         self.is_loading.store(false, Ordering::SeqCst);
-        let Some((&db, key)) = name.split_first() else { return };
+        let Some((&db, key)) = entry_key.split_first() else { return };
         let key = KeyRef::new(db, key);
         let record = record.merge(&buffered);
         if stripe.fits(key, record.head().len()) {
-            let bytes = [&name, record.head()].concat();
+            let bytes = [&entry_key, record.head()].concat();
             self.with_element_accounting(stripe, |stripe| {
                 stripe.remove(hash, key);
                 stripe.insert_if_absent(hash, key, &bytes, record.collection().cloned());

@@ -49,7 +49,7 @@ enum Operation {
 }
 
 /// The rows of `record` that `covering` does not cover.
-fn minus(record: &Record, covering: &Record) -> Record {
+fn uncovered_rows(record: &Record, covering: &Record) -> Record {
     let mut remaining = RecordBuilder::default();
     record.rows(KeyRef::new(0, b"")).filter(|row| !covering.covers(row)).for_each(|row| remaining.add(&row));
     remaining.build()
@@ -120,7 +120,7 @@ impl World {
         let returned = self.returned.entry(key).or_default().clone();
         // While rows are being deleted, one reader may see them and the next may not.
         let being_deleted = self.model.being_deleted.entry(key).or_default();
-        let lower_bounds = [finished, returned].map(|record| minus(&record, being_deleted));
+        let lower_bounds = [finished, returned].map(|record| uncovered_rows(&record, being_deleted));
         match self.cache.get_hashed(KeyRef::new(0, KEYS[key]), hash(key)) {
             Lookup::Hit(record) => self.check_read(key, &record, &lower_bounds),
             Lookup::Absent => self.check_read(key, &Record::ABSENT, &lower_bounds),
@@ -153,16 +153,18 @@ impl World {
     }
 
     /// Readers are no longer required to see the rows that `record` covers.
-    fn relax_lower_bounds(&mut self, at: usize, record: &Record) {
+    fn relax_lower_bounds(&mut self, deleted_key: usize, record: &Record) {
         for records in [&mut self.model.finished, &mut self.returned] {
-            let lower = minus(records.entry(at).or_default(), record);
-            records.insert(at, lower);
+            let relaxed = uncovered_rows(records.entry(deleted_key).or_default(), record);
+            records.insert(deleted_key, relaxed);
         }
         for operation in &mut self.operations {
             if let Operation::Read { key, lower_bounds, .. } = operation
-                && *key == at
+                && *key == deleted_key
             {
-                lower_bounds.iter_mut().for_each(|lower_bounds| *lower_bounds = minus(lower_bounds, record));
+                lower_bounds
+                    .iter_mut()
+                    .for_each(|lower_bounds| *lower_bounds = uncovered_rows(lower_bounds, record));
             }
         }
     }
@@ -186,7 +188,7 @@ impl World {
             return;
         }
         let at = at % self.operations.len();
-        let done = match self.operations.remove(at) {
+        let unfinished = match self.operations.remove(at) {
             Operation::Write { rows, tickets, engine_done: false, .. } => {
                 for (key, row) in &rows {
                     let merged = self.model.written.entry(*key).or_default().merge(&Record::from_row(row));
@@ -231,7 +233,7 @@ impl World {
             }
             Operation::Delete { key, record, engine_done: false } => {
                 let written = self.model.written.entry(key).or_default();
-                *written = minus(written, &record);
+                *written = uncovered_rows(written, &record);
                 self.model.being_deleted.insert(key, record.clone());
                 self.relax_lower_bounds(key, &record);
                 Some(Operation::Delete { key, record, engine_done: true })
@@ -248,7 +250,7 @@ impl World {
                 None
             }
         };
-        self.operations.extend(done);
+        self.operations.extend(unfinished);
     }
 }
 
@@ -304,8 +306,8 @@ proptest! {
         // The stripe fits about two entries.
         let mut world = World::new(STRIPES * 1_500);
         world.cache.set_filter_complete(is_filter_complete);
-        for step in actions {
-            match step {
+        for action in actions {
+            match action {
                 Action::Write(rows) => world.start_write(rows),
                 Action::Read(key) => world.start_read(key),
                 Action::Advance(at) => world.step(at),
@@ -386,8 +388,8 @@ fn the_cache_stays_within_its_memory_budget() {
             expiry: None,
             body: Body::Value(&value),
         };
-        let tickets = cache.begin(row.key.hash64(), true);
-        cache.finish(row.key.hash64(), tickets, &row, &Visibility::default(), &mut scratch);
+        let ticket = cache.begin(row.key.hash64(), true);
+        cache.finish(row.key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
     }
     let [.., entries, bytes] = cache.counts();
     assert!(bytes <= (STRIPES * 8 * 1_024) as u64, "{bytes}");
@@ -404,8 +406,8 @@ fn an_entry_that_exceeds_the_size_limit_is_evicted() {
         let value = vec![b'x'; length];
         let version = Version { hlc: Hlc(hlc), node: 1 };
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(&value) };
-        let tickets = cache.begin(key.hash64(), false);
-        cache.finish(key.hash64(), tickets, &row, &Visibility::default(), &mut scratch);
+        let ticket = cache.begin(key.hash64(), false);
+        cache.finish(key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
         match cache.get(key) {
             Lookup::Hit(record) => assert!(cached && record == Record::from_row(&row)),
             Lookup::Miss(_) | Lookup::Absent => assert!(!cached, "version {hlc}"),
@@ -422,8 +424,8 @@ fn reader_keeps_its_record_while_the_entry_changes() {
     for hlc in 1..4 {
         let version = Version { hlc: Hlc(hlc), node: 1 };
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"same length") };
-        let tickets = cache.begin(key.hash64(), false);
-        cache.finish(key.hash64(), tickets, &row, &Visibility::default(), &mut scratch);
+        let ticket = cache.begin(key.hash64(), false);
+        cache.finish(key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
         let Lookup::Hit(record) = cache.get(key) else { panic!("not cached") };
         seen.push(record);
     }
@@ -437,8 +439,8 @@ fn prefetching_never_blocks_and_changes_nothing() {
     let (mut scratch, key) = (Vec::new(), KeyRef::new(0, b"k"));
     let version = Version { hlc: Hlc(1), node: 1 };
     let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") };
-    let tickets = cache.begin(key.hash64(), false);
-    cache.finish(key.hash64(), tickets, &row, &Visibility::default(), &mut scratch);
+    let ticket = cache.begin(key.hash64(), false);
+    cache.finish(key.hash64(), ticket, &row, &Visibility::default(), &mut scratch);
     let before = cache.counts();
     // Prefetch a repeated key and a key whose stripe is locked, with more hashes than one call handles.
     let other = (0..)

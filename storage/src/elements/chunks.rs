@@ -49,7 +49,7 @@ impl Elements {
 
     /// The version at which the register's value became obsolete.
     pub(crate) fn rewritten_at(&self) -> Option<Version> {
-        self.get(ElementId::REWRITTEN).map(|mark| mark.version)
+        self.get(ElementId::REWRITTEN).map(|marker| marker.version)
     }
 
     fn has_chunks(&self) -> bool {
@@ -137,8 +137,8 @@ fn start_of(id: ElementId) -> usize {
 
 /// Copies the overlapping part of `source`, which begins at string offset `source_start`, into `target`,
 /// which begins at `target_start`.
-fn copy_overlap(bytes: &mut [u8], start: usize, from: usize, new: &[u8]) {
-    let to = bytes.get_mut(from.saturating_sub(start)..).unwrap_or_default();
-    let new = new.get(start.saturating_sub(from)..).unwrap_or_default();
-    to.iter_mut().zip(new).for_each(|(to, byte)| *to = *byte);
+fn copy_overlap(target: &mut [u8], target_start: usize, source_start: usize, source: &[u8]) {
+    let to = target.get_mut(source_start.saturating_sub(target_start)..).unwrap_or_default();
+    let source = source.get(target_start.saturating_sub(source_start)..).unwrap_or_default();
+    to.iter_mut().zip(source).for_each(|(to, byte)| *to = *byte);
 }

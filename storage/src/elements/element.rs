@@ -92,25 +92,25 @@ pub(super) fn score_of(key: u64) -> f64 {
 
 /// A sorted set member, ordered by score, then by name.
 #[derive(Clone, Debug)]
-pub(super) struct Scored(pub(super) Element);
+pub(super) struct ScoredMember(pub(super) Element);
 
-impl Item for Scored {
-    type Key = Scored;
+impl Item for ScoredMember {
+    type Key = ScoredMember;
 
-    fn key(&self) -> &Scored {
+    fn key(&self) -> &ScoredMember {
         self
     }
 }
 
-impl Key for Scored {
+impl Key for ScoredMember {
     fn interpolation_key(&self) -> u64 {
         // The score is at the end, so the name need not be parsed.
         self.0.content.last_chunk().map_or(0, |score| u64::from_be_bytes(*score))
     }
 }
 
-impl Ord for Scored {
-    fn cmp(&self, other: &Scored) -> Ordering {
+impl Ord for ScoredMember {
+    fn cmp(&self, other: &ScoredMember) -> Ordering {
         // The score encoding preserves order.
         self.interpolation_key()
             .cmp(&other.interpolation_key())
@@ -118,16 +118,16 @@ impl Ord for Scored {
     }
 }
 
-impl PartialOrd for Scored {
-    fn partial_cmp(&self, other: &Scored) -> Option<Ordering> {
+impl PartialOrd for ScoredMember {
+    fn partial_cmp(&self, other: &ScoredMember) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Scored {
-    fn eq(&self, other: &Scored) -> bool {
+impl PartialEq for ScoredMember {
+    fn eq(&self, other: &ScoredMember) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Scored {}
+impl Eq for ScoredMember {}

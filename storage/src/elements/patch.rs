@@ -36,11 +36,12 @@ pub struct PatchedElement<'a> {
 impl Patch {
     /// A patch with all rows of `elements`. The row that carries it must have their newest version.
     pub(crate) fn from_elements(elements: &Elements) -> Patch {
-        let (mut patch, mut last) = (Patch(Vec::with_capacity(elements.bytes())), elements.newest());
+        let (mut patch, mut current_version) =
+            (Patch(Vec::with_capacity(elements.bytes())), elements.newest());
         let mut rows: Vec<_> = elements.rows().collect();
         rows.sort_by_key(|(_, version, _)| Reverse(*version));
         for (id, version, content) in rows {
-            if std::mem::replace(&mut last, version) != version {
+            if std::mem::replace(&mut current_version, version) != version {
                 patch.set_version(version);
             }
             patch.put_id(id);
@@ -123,8 +124,8 @@ impl Patch {
         let (mut elements, mut rest) = (Vec::new(), bytes);
         while !rest.is_empty() {
             let (&kind, after) = rest.split_first()?;
-            let (at, after) = after.split_first_chunk::<16>()?;
-            let id = ElementId { kind: ElementKind::from_code(kind)?, raw: u128::from_be_bytes(*at) };
+            let (raw, after) = after.split_first_chunk::<16>()?;
+            let id = ElementId { kind: ElementKind::from_code(kind)?, raw: u128::from_be_bytes(*raw) };
             let (content, after) = take_content(id, after)?;
             rest = after;
             if id == VERSION_DIRECTIVE {
@@ -154,5 +155,5 @@ pub(crate) fn take_content(id: ElementId, bytes: &[u8]) -> Option<(Option<&[u8]>
 
 /// Whether `content` starts with a name length followed by at least that many bytes.
 fn is_valid_content(content: &[u8]) -> bool {
-    varint::take(content).is_some_and(|(name, rest)| rest.len() as u64 >= name)
+    varint::take(content).is_some_and(|(name_bytes, rest)| rest.len() as u64 >= name_bytes)
 }

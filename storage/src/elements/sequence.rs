@@ -439,15 +439,15 @@ mod tests {
             let mut sequence: Sequence<(usize, usize)> = model.iter().map(|(key, value)| (*key, *value)).collect();
             let mut snapshots = Vec::new();
             for (number, step) in steps.into_iter().enumerate() {
-                let last = model.last_key_value().map_or(0, |(key, _)| key + 1);
+                let next_key = model.last_key_value().map_or(0, |(key, _)| key + 1);
                 match step {
                     Step::Put(key) => {
                         let previous = model.insert(key, number);
                         assert_eq!(sequence.put((key, number)), previous.map(|previous| (key, previous)));
                     }
                     Step::Append => {
-                        model.insert(last, number);
-                        assert_eq!(sequence.put((last, number)), None);
+                        model.insert(next_key, number);
+                        assert_eq!(sequence.put((next_key, number)), None);
                     }
                     Step::Remove(which) if !model.is_empty() => {
                         let key = *model.keys().nth(which.index(model.len())).unwrap();

@@ -94,16 +94,16 @@ impl StreamTrim {
         let mut content = self.up_to.to_be_bytes().to_vec();
         content.extend_from_slice(&self.remaining.to_be_bytes());
         content.extend_from_slice(&count.to_be_bytes());
-        for (origin, clock) in self.observed.iter().take(count.into()) {
+        for (origin, hlc) in self.observed.iter().take(count.into()) {
             content.extend_from_slice(&origin.encode());
-            content.extend_from_slice(&clock.0.to_be_bytes());
+            content.extend_from_slice(&hlc.0.to_be_bytes());
         }
         self.retained.iter().for_each(|id| content.extend_from_slice(&{ id.raw }.to_be_bytes()));
         content
     }
 
     pub(super) fn is_valid_content(content: &[u8]) -> bool {
-        split_lists(content).is_some_and(|(_, retained)| retained.len() % RAW_ID_BYTES == 0)
+        split_observed_and_retained(content).is_some_and(|(_, retained)| retained.len() % RAW_ID_BYTES == 0)
     }
 }
 
@@ -113,15 +113,15 @@ const ORIGIN_BYTES: usize = 9;
 const OBSERVED_BYTES: usize = ORIGIN_BYTES + size_of::<u64>();
 
 /// Splits a watermark's content into its encoded version vector and its retained IDs.
-fn split_lists(content: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_observed_and_retained(content: &[u8]) -> Option<(&[u8], &[u8])> {
     let (count, lists) = content.get(HEADER_BYTES..)?.split_first_chunk()?;
     lists.split_at_checked(usize::from(u16::from_be_bytes(*count)) * OBSERVED_BYTES)
 }
 
 impl TrimWatermark {
     /// The highest raw element ID that the watermark covers.
-    fn end(&self) -> u128 {
-        self.content.first_chunk().map_or(0, |end| u128::from_be_bytes(*end))
+    fn stream_up_to(&self) -> u128 {
+        self.content.first_chunk().map_or(0, |raw| u128::from_be_bytes(*raw))
     }
 
     /// See [`StreamTrim::remaining`].
@@ -131,7 +131,7 @@ impl TrimWatermark {
     }
 
     fn observed(&self) -> impl Iterator<Item = (WriteOrigin, Hlc)> {
-        let (observed, _) = split_lists(&self.content).unwrap_or_default();
+        let (observed, _) = split_observed_and_retained(&self.content).unwrap_or_default();
         observed.as_chunks::<OBSERVED_BYTES>().0.iter().filter_map(|entry| {
             Some((WriteOrigin::decode(*entry.first_chunk()?), Hlc(u64::from_be_bytes(*entry.last_chunk()?))))
         })
@@ -139,9 +139,9 @@ impl TrimWatermark {
 
     /// Whether `id` is at or below this stream watermark, and is not one of its retained elements.
     pub(super) fn has_trimmed(&self, id: ElementId) -> bool {
-        let (_, retained) = split_lists(&self.content).unwrap_or_default();
+        let (_, retained) = split_observed_and_retained(&self.content).unwrap_or_default();
         let retained = retained.as_chunks::<RAW_ID_BYTES>().0;
-        id.raw <= self.end() && retained.binary_search(&id.raw.to_be_bytes()).is_err()
+        id.raw <= self.stream_up_to() && retained.binary_search(&id.raw.to_be_bytes()).is_err()
     }
 
     /// Whether the author of this watermark had seen the row of a stream entry. `content` is `None` for a
@@ -151,7 +151,7 @@ impl TrimWatermark {
         let is_author =
             |origin| origin == WriteOrigin::Node(version.node) || Some(origin) == rank.map(WriteOrigin::Rank);
         version.node == self.version.node
-            || rank.is_some() && rank == id.rank()
+            || rank.is_some() && rank == id.primary_rank()
             || self.observed().any(|(origin, newest)| is_author(origin) && version.hlc <= newest)
     }
 }
@@ -159,7 +159,7 @@ impl TrimWatermark {
 impl ElementId {
     /// The rank of the primary that owns this stream element ID; `None` for a shared ID or another kind of
     /// element.
-    pub fn rank(self) -> Option<u8> {
+    pub fn primary_rank(self) -> Option<u8> {
         let rank = match self.kind {
             ElementKind::StreamEntry => self.halves().1 >> RANK_SHIFT,
             ElementKind::Stream => self.halves().1 & u64::from(SHARED_RANK),
@@ -175,7 +175,7 @@ impl ElementId {
 
     /// The ID of the watermark row that can cover this stream element, if any.
     pub(super) fn stream_watermark_id(self) -> Option<ElementId> {
-        self.rank().map(|rank| ElementId::stream_watermark(self.kind, rank))
+        self.primary_rank().map(|rank| ElementId::stream_watermark(self.kind, rank))
     }
 
     /// Whether this is the ID of a stream's watermark row.
@@ -191,47 +191,47 @@ impl Elements {
     pub fn plan_stream_trim(&self, kind: ElementKind, rank: u8) -> Option<StreamTrim> {
         let watermark_id = ElementId::stream_watermark(kind, rank);
         let previous = self.watermarks.get(&watermark_id);
-        let tombstone_rank = |at| self.tombstones.rank(&ElementId { kind, raw: at });
+        let tombstone_rank = |raw| self.tombstones.rank(&ElementId { kind, raw });
         let (first, end) = (tombstone_rank(0), tombstone_rank(u128::MAX));
         if ((end - first) as u64)
             < previous.map_or(0, TrimWatermark::remaining).saturating_mul(2).max(TOMBSTONES_MIN)
         {
             return None;
         }
-        let is_own = |id: &ElementId| id.rank() == Some(rank);
-        let tombstones = self.tombstones.iter_from(first).take(end - first).map(|(id, _)| *id);
-        let tombstones: Vec<ElementId> = tombstones.filter(is_own).collect();
+        let is_own = |id: &ElementId| id.primary_rank() == Some(rank);
+        let deleted = self.tombstones.iter_from(first).take(end - first).map(|(id, _)| *id);
+        let deleted: Vec<ElementId> = deleted.filter(is_own).collect();
         let live = || self.iter(kind, 0).map(|element| element.id).filter(is_own);
         // The watermark must never move backward.
-        let already_trimmed = previous.map_or(0, TrimWatermark::end);
+        let already_trimmed = previous.map_or(0, TrimWatermark::stream_up_to);
         let (mut up_to, mut live_count, mut trimmed_count) = (already_trimmed, 0, 0);
         for id in live().map(Some).chain([None]) {
-            trimmed_count += tombstones
+            trimmed_count += deleted
                 .iter()
                 .skip(trimmed_count)
-                .take_while(|tombstones| id.is_none_or(|id| **tombstones < id))
+                .take_while(|deleted| id.is_none_or(|id| **deleted < id))
                 .count();
             if trimmed_count >= live_count * TOMBSTONES_PER_RETAINED
-                && let Some(last) = trimmed_count.checked_sub(1).and_then(|last| tombstones.get(last))
+                && let Some(last) = trimmed_count.checked_sub(1).and_then(|last| deleted.get(last))
             {
                 up_to = already_trimmed.max(last.raw);
             }
             live_count += 1;
-            if live_count * TOMBSTONES_PER_RETAINED > tombstones.len()
+            if live_count * TOMBSTONES_PER_RETAINED > deleted.len()
                 && id.is_none_or(|id| id.raw > already_trimmed)
             {
                 break;
             }
         }
         let retained: Vec<ElementId> = live().take_while(|id| id.raw <= up_to).collect();
-        let trimmed_count = tombstones.partition_point(|id| id.raw <= up_to);
-        let below = self.rank_of(ElementId { kind, raw: up_to });
+        let trimmed_count = deleted.partition_point(|id| id.raw <= up_to);
+        let live_below = self.rank_of(ElementId { kind, raw: up_to });
         let observed =
             if kind == ElementKind::StreamEntry { self.observed(previous) } else { ObservedWrites::new() };
         Some(StreamTrim {
             watermark_id,
             up_to,
-            remaining: (end - first - trimmed_count + below) as u64,
+            remaining: (end - first - trimmed_count + live_below) as u64,
             retained,
             observed,
         })
@@ -240,11 +240,11 @@ impl Elements {
     /// The version vector of this stream, which includes that of its `previous` watermark.
     fn observed(&self, previous: Option<&TrimWatermark>) -> ObservedWrites {
         // A stream's metadata begins with one element per rank, which every XADD of that rank rewrites.
-        let heads = self.iter(ElementKind::Stream, 0).map_while(|head| {
-            Some((u8::try_from(head.id.raw).ok().filter(|rank| *rank <= SHARED_RANK)?, head.version))
+        let rank_elements = self.iter(ElementKind::Stream, 0).map_while(|element| {
+            Some((u8::try_from(element.id.raw).ok().filter(|rank| *rank <= SHARED_RANK)?, element.version))
         });
         let by_node = |version: Version| (WriteOrigin::Node(version.node), version.hlc);
-        let writes = heads
+        let writes = rank_elements
             .flat_map(|(rank, version)| [(WriteOrigin::Rank(rank), version.hlc), by_node(version)])
             .chain(self.tombstones.iter_from(0).map(|(_, version)| by_node(*version)))
             .chain(
@@ -253,8 +253,8 @@ impl Elements {
                     .flat_map(|watermark| watermark.observed().chain([by_node(watermark.version)])),
             );
         let mut observed = ObservedWrites::new();
-        for (origin, clock) in writes {
-            observed.entry(origin).and_modify(|newest| *newest = clock.max(*newest)).or_insert(clock);
+        for (origin, hlc) in writes {
+            observed.entry(origin).and_modify(|newest| *newest = hlc.max(*newest)).or_insert(hlc);
         }
         observed
     }
@@ -266,7 +266,7 @@ impl Elements {
         } else {
             ElementKind::Stream
         };
-        let (first, last) = (ElementId { kind, raw: 0 }, ElementId { kind, raw: watermark.end() });
+        let (first, last) = (ElementId { kind, raw: 0 }, ElementId { kind, raw: watermark.stream_up_to() });
         let live = self.live.iter_from(self.live.rank(&first));
         let live = live.take_while(|element| element.id <= last);
         let live =
@@ -293,13 +293,13 @@ mod tests {
     use super::*;
     use crate::elements::Patch;
 
-    fn version(clock: u64) -> Version {
-        Version { hlc: Hlc(clock), node: 1 }
+    fn version(hlc: u64) -> Version {
+        Version { hlc: Hlc(hlc), node: 1 }
     }
 
-    fn apply(elements: &mut Elements, clock: u64, patch: Patch) {
+    fn apply(elements: &mut Elements, hlc: u64, patch: Patch) {
         let patch = patch.into_bytes();
-        for row in Patch::read(&patch, version(clock)).unwrap() {
+        for row in Patch::read(&patch, version(hlc)).unwrap() {
             elements.put(row.id, row.version, row.content);
         }
     }
@@ -320,27 +320,27 @@ mod tests {
                 }
             };
             let (mut elements, mut log) = (Elements::default(), Vec::new());
-            let mut write = |elements: &mut Elements, clock, patch: Patch| {
-                log.push((clock, patch.clone()));
-                apply(elements, clock, patch);
+            let mut write = |elements: &mut Elements, hlc, patch: Patch| {
+                log.push((hlc, patch.clone()));
+                apply(elements, hlc, patch);
             };
             let mut tombstones_max = 0;
             for id in 0..400 {
-                let clock = id * 4 + 1;
+                let hlc = id * 4 + 1;
                 let mut patch = Patch::default();
                 patch.put(element_id(id), b"", b"value");
-                write(&mut elements, clock, patch);
+                write(&mut elements, hlc, patch);
                 if survivors.contains(&id) {
                     continue;
                 }
                 let mut patch = Patch::default();
                 patch.delete(element_id(id));
-                write(&mut elements, clock + 1, patch.clone());
+                write(&mut elements, hlc + 1, patch.clone());
                 if let Some(trim) = elements.plan_stream_trim(element_id(id).kind, 0) {
                     prop_assert!(trim.retained.iter().all(|element_id| elements.get(*element_id).is_some()));
                     let mut patch = Patch::default();
                     patch.trim_stream(&trim);
-                    write(&mut elements, clock + 2, patch);
+                    write(&mut elements, hlc + 2, patch);
                 }
                 tombstones_max = tombstones_max.max(elements.tombstones.len());
             }
@@ -350,7 +350,7 @@ mod tests {
             // At least 384 elements were deleted.
             prop_assert!(tombstones_max <= 192, "{tombstones_max} tombstones");
             let mut reversed = Elements::default();
-            log.iter().rev().for_each(|(clock, patch)| apply(&mut reversed, *clock, patch.clone()));
+            log.iter().rev().for_each(|(hlc, patch)| apply(&mut reversed, *hlc, patch.clone()));
             prop_assert_eq!((reversed.digest(), reversed.len(kind)), (elements.digest(), elements.len(kind)));
         }
     }

@@ -20,8 +20,8 @@ fn key() -> KeyRef<'static> {
     KeyRef::new(0, b"k")
 }
 
-fn version(clock: u64) -> Version {
-    Version { hlc: Hlc(clock), node: clock % 3 }
+fn version(hlc: u64) -> Version {
+    Version { hlc: Hlc(hlc), node: hlc % 3 }
 }
 
 /// A write to the key.
@@ -44,7 +44,7 @@ fn steps() -> impl Strategy<Value = Vec<(u64, Step)>> {
     prop::collection::btree_map(1u64..60, step, 0..14).prop_map(|steps| steps.into_iter().collect())
 }
 
-fn with_row(clock: u64, step: &Step, work: impl FnOnce(&Row<'_>)) {
+fn with_row(hlc: u64, step: &Step, work: impl FnOnce(&Row<'_>)) {
     let mut patch = Patch::default();
     match step {
         Step::Patch(elements) => {
@@ -68,13 +68,13 @@ fn with_row(clock: u64, step: &Step, work: impl FnOnce(&Row<'_>)) {
         Step::Delete => (Cell::Register, Body::Tombstone),
         Step::Patch(_) | Step::Expire(_) => (Cell::Patch, Body::Value(&patch)),
     };
-    work(&Row { key: key(), cell, version: version(clock), expiry: None, body });
+    work(&Row { key: key(), cell, version: version(hlc), expiry: None, body });
 }
 
 fn record_of(steps: &[(u64, Step)]) -> Record {
     let mut record = Record::ABSENT;
-    for (clock, step) in steps {
-        with_row(*clock, step, |row| record = record.merge(&Record::from_row(row)));
+    for (hlc, step) in steps {
+        with_row(*hlc, step, |row| record = record.merge(&Record::from_row(row)));
     }
     record
 }
@@ -88,12 +88,14 @@ fn commit(store: &Store, row: &Row<'_>) {
 fn store_of(steps: &[(u64, Step)], large_elements: usize) -> Store {
     let options = StoreOptions { row_cache_bytes: 0, large_elements, ..StoreOptions::new("") };
     let store = Store::open_memory(&MemoryDisk::new(), &options).unwrap();
-    steps.iter().for_each(|(clock, step)| with_row(*clock, step, |row| commit(&store, row)));
+    steps.iter().for_each(|(hlc, step)| with_row(*hlc, step, |row| commit(&store, row)));
     store
 }
 
 #[allow(clippy::type_complexity)]
-fn observe(record: &Record) -> (Option<ValueView<'_>>, Vec<(Vec<u8>, Vec<u8>)>, u64, Option<UnixMillis>) {
+fn visible_state(
+    record: &Record,
+) -> (Option<ValueView<'_>>, Vec<(Vec<u8>, Vec<u8>)>, u64, Option<UnixMillis>) {
     let elements = record.elements().into_iter().flat_map(|elements| elements.live.iter_from(0));
     let pairs = elements.map(|element| (element.name().to_vec(), element.value().to_vec())).collect();
     (record.view(UnixMillis(0)), pairs, record.digest(), record.expiry(UnixMillis(0)))
@@ -110,23 +112,23 @@ proptest! {
             shuffled.extend(steps.first().cloned());
         }
         let shuffled = record_of(&shuffled);
-        assert_eq!(observe(&shuffled), observe(&sorted));
+        assert_eq!(visible_state(&shuffled), visible_state(&sorted));
         assert_eq!(Record::decode(sorted.encoded()).unwrap(), sorted);
         let mut patched = Record::ABSENT;
         sorted.each_row(key(), |row| patched = patched.merge(&Record::from_row(row)));
         assert_eq!(patched, sorted);
-        assert_eq!(observe(&shuffled.merge(&sorted)), observe(&sorted));
+        assert_eq!(visible_state(&shuffled.merge(&sorted)), visible_state(&sorted));
         assert!(sorted.rows(key()).all(|row| shuffled.covers(&row)));
         assert_eq!(sorted.rows_missing_in(&shuffled, key()).count(), 0);
     }
 
     #[test]
     fn replicas_converge_after_exchanging_the_differing_buckets(steps in steps(), sides: [u16; 2]) {
-        let of_side = |side: u16| -> Vec<_> {
+        let steps_of_side = |side: u16| -> Vec<_> {
             steps.iter().enumerate().filter(|(at, _)| side >> at & 1 > 0).map(|(_, step)| step.clone()).collect()
         };
-        let both = record_of(&of_side(sides[0] | sides[1]));
-        let [one, other] = sides.map(|side| store_of(&of_side(side), 1));
+        let both = record_of(&steps_of_side(sides[0] | sides[1]));
+        let [one, other] = sides.map(|side| store_of(&steps_of_side(side), 1));
         let diff = one.bucket_digests(key()).unwrap().diff(&other.bucket_digests(key()).unwrap());
         for (sender, receiver) in [(&one, &other), (&other, &one)] {
             let mut next = Some(ElementId::FIRST);
@@ -136,15 +138,15 @@ proptest! {
                 next = page.next;
             }
         }
-        assert_eq!(observe(&one.read(key()).unwrap()), observe(&both));
-        assert_eq!(observe(&other.read(key()).unwrap()), observe(&both));
+        assert_eq!(visible_state(&one.read(key()).unwrap()), visible_state(&both));
+        assert_eq!(visible_state(&other.read(key()).unwrap()), visible_state(&both));
     }
 
     #[test]
-    fn large_and_small_read_paths_report_the_same_key_state(steps in steps(), flushed in 0u64..40) {
+    fn large_and_small_read_paths_report_the_same_key_state(steps in steps(), flush_hlc in 0u64..40) {
         let [large, small] = [0, usize::MAX].map(|large_elements| {
             let store = store_of(&steps, large_elements);
-            store.set_flush_versions(&[version(flushed)]).unwrap();
+            store.set_flush_versions(&[version(flush_hlc)]).unwrap();
             let states = store.key_states(PrefixRange::of_slot(key().slot()), 9).unwrap().states;
             let live = store.live_keys(0, 0, PREFIX_END, 9, 999, UnixMillis(0)).unwrap().keys;
             let states = Vec::from_iter(states.iter().map(|state| (state.digest, state.newest, state.is_live)));
@@ -154,37 +156,37 @@ proptest! {
     }
 
     #[test]
-    fn tombstone_gc_resurrects_no_element_and_leaves_no_old_tombstone(steps in steps(), clock in 1u64..70, large in 0usize..9) {
-        let (store, clock) = (store_of(&steps, large), Hlc(clock));
-        let watermark = GcWatermark { hidden: clock, counted: clock, purged: clock };
+    fn tombstone_gc_resurrects_no_element_and_leaves_no_old_tombstone(steps in steps(), hlc in 1u64..70, large in 0usize..9) {
+        let (store, hlc) = (store_of(&steps, large), Hlc(hlc));
+        let watermark = GcWatermark { hidden: hlc, counted: hlc, purged: hlc };
         store.raise_gc_watermarks(&[(key().slot(), watermark)]).unwrap();
         store.purge(key().slot(), None, 9).unwrap();
         let remaining = store.scan(None, 0, PREFIX_END, 9, 999, true).unwrap().entries.pop().unwrap_or_default().2;
-        assert_eq!(observe(&remaining).1, observe(&record_of(&steps)).1);
-        assert!(!remaining.elements().is_some_and(|elements| elements.has_tombstones_up_to(clock)));
+        assert_eq!(visible_state(&remaining).1, visible_state(&record_of(&steps)).1);
+        assert!(!remaining.elements().is_some_and(|elements| elements.has_tombstones_up_to(hlc)));
     }
 
     #[test]
-    fn reads_match_the_merged_rows_across_restarts_and_flushes(steps in steps(), cold in any::<u16>(), flushed in any::<u16>()) {
+    fn reads_match_the_merged_rows_across_restarts_and_flushes(steps in steps(), restart_mask in any::<u16>(), flush_mask in any::<u16>()) {
         let disk = MemoryDisk::new();
         let options = StoreOptions { row_cache_bytes: 1 << 20, ..StoreOptions::new("") };
         let mut store = Store::open_memory(&disk, &options).unwrap();
         let mut flush_version = Version::ZERO;
-        for (number, (clock, step)) in steps.iter().enumerate() {
+        for (number, (hlc, step)) in steps.iter().enumerate() {
             let mut batch = store.batch();
-            with_row(*clock, step, |row| batch.push(row));
+            with_row(*hlc, step, |row| batch.push(row));
             store.commit(&mut batch).unwrap();
-            if cold >> (number % 16) & 1 == 1 {
+            if restart_mask >> (number % 16) & 1 == 1 {
                 drop(store);
                 store = Store::open_memory(&disk, &options).unwrap();
             }
-            if flushed >> (number % 16) & 3 == 3 {
-                flush_version = version(*clock);
+            if flush_mask >> (number % 16) & 3 == 3 {
+                flush_version = version(*hlc);
                 store.set_flush_versions(&[flush_version]).unwrap();
             }
             let expected = record_of(&steps[..=number]).apply_flush_version(flush_version);
             let read = store.read(key()).unwrap();
-            assert_eq!(observe(&read), observe(&expected), "{steps:?}");
+            assert_eq!(visible_state(&read), visible_state(&expected), "{steps:?}");
             let keys = store.live_keys(0, 0, PREFIX_END, 9, usize::MAX, UnixMillis(0)).unwrap().keys;
             assert_eq!(keys.len(), usize::from(expected.view(UnixMillis(0)).is_some()));
         }
@@ -197,7 +199,7 @@ proptest! {
         if !encoded.is_empty() {
             let at = corruption.0.index(encoded.len());
             encoded[at] ^= corruption.1;
-            let _ = Record::decode(&encoded).map(|record| observe(&record).2);
+            let _ = Record::decode(&encoded).map(|record| visible_state(&record).2);
         }
     }
 }

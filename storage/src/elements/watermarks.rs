@@ -47,8 +47,8 @@ impl TrimWatermark {
         if self.id.is_stream_watermark() {
             return self.has_trimmed(id);
         }
-        let (high, _) = id.halves();
-        if high >= LIST_MIDDLE { high <= self.up_to() } else { high >= self.up_to() }
+        let (position, _) = id.halves();
+        if position >= LIST_MIDDLE { position <= self.up_to() } else { position >= self.up_to() }
     }
 }
 
@@ -56,10 +56,10 @@ impl ElementId {
     /// The ID of the watermark row for the actor that pushed the element `pushed`, on that side of the list.
     /// `None` if it is not a list element.
     fn list_watermark_id(pushed: ElementId) -> Option<ElementId> {
-        let (high, actor) = pushed.halves();
-        let list_side = 1 + u128::from(high >= LIST_MIDDLE);
+        let (position, actor) = pushed.halves();
+        let side_tag = 1 + u128::from(position >= LIST_MIDDLE);
         (pushed.kind == ElementKind::List)
-            .then_some(ElementId { kind: ElementKind::Metadata, raw: list_side << 64 | u128::from(actor) })
+            .then_some(ElementId { kind: ElementKind::Metadata, raw: side_tag << 64 | u128::from(actor) })
     }
 }
 
@@ -106,12 +106,12 @@ impl Elements {
     /// Drops the list elements and tombstones that `watermark` supersedes. The tombstones below the
     /// `previous` watermark were already dropped.
     fn drop_trimmed_from_list(&mut self, watermark: &TrimWatermark, previous: Option<&TrimWatermark>) {
-        let at = |high: u64, low: u64| u128::from(high) << 64 | u128::from(low);
-        let list_id = |at| ElementId { kind: ElementKind::List, raw: at };
+        let raw = |position: u64, actor: u64| u128::from(position) << 64 | u128::from(actor);
+        let element_id = |raw| ElementId { kind: ElementKind::List, raw };
         let (up_to, is_right) = (watermark.up_to(), watermark.id.halves().0 == 2);
         let range = |from: u64| match is_right {
-            true => (list_id(at(from.max(LIST_MIDDLE), 0)), list_id(at(up_to, u64::MAX))),
-            false => (list_id(at(up_to, 0)), list_id(at(from.min(LIST_MIDDLE - 1), u64::MAX))),
+            true => (element_id(raw(from.max(LIST_MIDDLE), 0)), element_id(raw(up_to, u64::MAX))),
+            false => (element_id(raw(up_to, 0)), element_id(raw(from.min(LIST_MIDDLE - 1), u64::MAX))),
         };
         let middle = if is_right { LIST_MIDDLE } else { LIST_MIDDLE - 1 };
         let (first, last) = range(middle);
@@ -119,15 +119,15 @@ impl Elements {
         let trimmed =
             live.filter(|element| self.is_trimmed(element.id, element.version, Some(&element.content)));
         let trimmed: Vec<ElementId> = trimmed.map(|element| element.id).collect();
-        trimmed.into_iter().for_each(|list_id| self.remove_live(list_id));
+        trimmed.into_iter().for_each(|element_id| self.remove_live(element_id));
         let (first, last) = range(previous.map_or(middle, TrimWatermark::up_to));
         let tombstones = self
             .tombstones
             .iter_from(self.tombstones.rank(&first))
-            .take_while(|(list_id, _)| *list_id <= last);
-        let trimmed = tombstones.filter(|(list_id, version)| self.is_trimmed(*list_id, *version, None));
-        let trimmed: Vec<ElementId> = trimmed.map(|(list_id, _)| *list_id).collect();
-        trimmed.into_iter().for_each(|list_id| self.remove_tombstone(list_id));
+            .take_while(|(element_id, _)| *element_id <= last);
+        let trimmed = tombstones.filter(|(element_id, version)| self.is_trimmed(*element_id, *version, None));
+        let trimmed: Vec<ElementId> = trimmed.map(|(element_id, _)| *element_id).collect();
+        trimmed.into_iter().for_each(|element_id| self.remove_tombstone(element_id));
     }
 
     /// The state of one side of the list after applying `changed`, in which `None` is a deletion.
@@ -187,11 +187,12 @@ impl Elements {
         let live = self.live.nth(if is_right { rank.wrapping_sub(1) } else { rank });
         let live = live.filter(|element| element.id.kind == ElementKind::List);
         let middle = if is_right { LIST_MIDDLE } else { LIST_MIDDLE - 1 };
-        let own = ElementId { kind: ElementKind::List, raw: u128::from(middle) << 64 | u128::from(actor) };
+        let own_middle_id =
+            ElementId { kind: ElementKind::List, raw: u128::from(middle) << 64 | u128::from(actor) };
         let candidates = [
             live.map(|element| element.id.halves().0),
             self.outermost_tombstone(is_right),
-            self.watermark_for(own).map(TrimWatermark::up_to),
+            self.watermark_for(own_middle_id).map(TrimWatermark::up_to),
         ];
         candidates
             .into_iter()
@@ -205,8 +206,8 @@ impl Elements {
             .tombstones
             .rank(&ElementId { kind: ElementKind::List, raw: if is_right { u128::MAX } else { 0 } });
         let tombstone = self.tombstones.nth(if is_right { rank.checked_sub(1)? } else { rank });
-        let high = tombstone.filter(|(id, _)| id.kind == ElementKind::List)?.0.halves().0;
-        Some(high).filter(|high| (*high >= LIST_MIDDLE) == is_right)
+        let position = tombstone.filter(|(id, _)| id.kind == ElementKind::List)?.0.halves().0;
+        Some(position).filter(|position| (*position >= LIST_MIDDLE) == is_right)
     }
 }
 

@@ -123,13 +123,13 @@ proptest! {
         let key = KeyRef::new(db, &key);
         let row = Row { key, cell, version, expiry: expiry.map(UnixMillis), body };
         let (encoded_key, encoded_value) = (row_key_of(&row), row_value_of(&row));
-        let parts = decode_row_key(&encoded_key).unwrap();
-        prop_assert_eq!(parts.prefix, key.prefix());
-        prop_assert_eq!((parts.db, parts.key), (db, key.key));
-        prop_assert_eq!(row_of(key, &parts, &decode_row_value(&encoded_value).unwrap()), row);
+        let decoded_key = decode_row_key(&encoded_key).unwrap();
+        prop_assert_eq!(decoded_key.prefix, key.prefix());
+        prop_assert_eq!((decoded_key.db, decoded_key.key), (db, key.key));
+        prop_assert_eq!(assemble_row(key, &decoded_key, &decode_row_value(&encoded_value).unwrap()), row);
         let mut shared = Vec::new();
         put_key(&mut shared, key);
-        prop_assert_eq!(&encoded_key[..parts.key_bytes], &shared[..]);
+        prop_assert_eq!(&encoded_key[..decoded_key.key_bytes], &shared[..]);
         for end in 0..encoded_key.len() {
             prop_assert!(decode_row_key(&encoded_key[..end]).is_err());
         }
@@ -137,9 +137,9 @@ proptest! {
 
     #[test]
     fn decoding_corrupt_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
-        if let Ok(parts) = decode_row_key(&bytes) {
-            let key = KeyRef::at(parts.db, parts.key, u64::from(parts.prefix) << 32);
-            let row = Row { key, cell: parts.cell, version: parts.version, expiry: None, body: Body::Tombstone };
+        if let Ok(decoded_key) = decode_row_key(&bytes) {
+            let key = KeyRef::at(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
+            let row = Row { key, cell: decoded_key.cell, version: decoded_key.version, expiry: None, body: Body::Tombstone };
             prop_assert_eq!(row_key_of(&row), bytes.clone(), "one row has one encoding");
         }
         let _ = decode_row_value(&bytes);

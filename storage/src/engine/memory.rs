@@ -17,7 +17,7 @@ use crate::stats::EngineStats;
 use crate::superseded::SupersededFilter;
 
 /// The reported size of a disk whose free space is limited.
-const BOUNDED_BYTES: u64 = 32 << 10;
+const LIMITED_DISK_BYTES: u64 = 32 << 10;
 
 type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -113,11 +113,11 @@ impl MemoryDisk {
     }
 
     /// Number of reads and syncs that are blocked by the hang.
-    pub fn waiting(&self) -> usize {
+    pub fn blocked_callers(&self) -> usize {
         self.hang.state.lock().1
     }
 
-    fn wait(&self) {
+    fn wait_while_hanging(&self) {
         let mut state = self.hang.state.lock();
         state.1 += 1;
         while state.0 {
@@ -205,7 +205,7 @@ impl Engine for MemoryEngine {
     fn write(&self, batch: &[u8], sync: bool) -> Result<(), StorageError> {
         let decoded = operations(batch).collect::<Result<Vec<_>, _>>()?;
         if sync {
-            self.disk.wait();
+            self.disk.wait_while_hanging();
         }
         let mut disk = self.disk.disk.write();
         if disk.write_fault {
@@ -233,14 +233,14 @@ impl Engine for MemoryEngine {
 
     fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<WalkResult, StorageError> {
         if tier == Tier::Disk {
-            self.disk.wait();
+            self.disk.wait_while_hanging();
         }
         let disk = self.disk.disk.read();
         if tier == Tier::Memory && disk.cold {
             return Ok(WalkResult::Incomplete);
         }
         let mut cursor = MapCursor::new(&disk, Family::Rows);
-        walk(&mut cursor, key, |at| at.starts_with(key), visit)?;
+        walk(&mut cursor, key, |entry_key| entry_key.starts_with(key), visit)?;
         Ok(WalkResult::Done)
     }
 
@@ -251,14 +251,14 @@ impl Engine for MemoryEngine {
         end: Option<&[u8]>,
         visit: &mut Visit<'_>,
     ) -> Result<(), StorageError> {
-        self.disk.wait();
+        self.disk.wait_while_hanging();
         let disk = self.disk.disk.read();
         let mut cursor = MapCursor::new(&disk, family);
-        walk(&mut cursor, start, |at| end.is_none_or(|end| at < end), visit)
+        walk(&mut cursor, start, |entry_key| end.is_none_or(|end| entry_key < end), visit)
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        self.disk.wait();
+        self.disk.wait_while_hanging();
         Ok(self.disk.disk.read().entries(family).get(key).cloned())
     }
 
@@ -267,13 +267,13 @@ impl Engine for MemoryEngine {
             .disk
             .read()
             .free_bytes
-            .map_or(DiskSpace::UNLIMITED, |free| DiskSpace { size: BOUNDED_BYTES, free })
+            .map_or(DiskSpace::UNLIMITED, |free| DiskSpace { size: LIMITED_DISK_BYTES, free })
     }
 
     fn release_idle(&self) {}
 
     fn sync(&self) -> Result<(), StorageError> {
-        self.disk.wait();
+        self.disk.wait_while_hanging();
         let mut disk = self.disk.disk.write();
         if disk.sync_fault {
             return Err(StorageError::Failed { detail: "injected sync fault".into() });

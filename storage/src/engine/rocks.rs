@@ -40,7 +40,7 @@ const BUFFERED_FLUSHES_MAX: usize = 4;
 
 /// RocksDB's messages for a disk that is full, or was full earlier. (Any other earlier error was reported by
 /// the write that hit it.)
-const NO_SPACE: [&str; 2] = ["No space left on device", "Writer has previous error"];
+const NO_SPACE_MESSAGES: [&str; 2] = ["No space left on device", "Writer has previous error"];
 
 /// The engine on a RocksDB database.
 pub(crate) struct RocksEngine {
@@ -53,7 +53,7 @@ pub(crate) struct RocksEngine {
     /// reopened.
     is_read_only: AtomicBool,
     /// Whether writes were stopped while some were not yet synced.
-    is_unsynced: AtomicBool,
+    has_unsynced_writes: AtomicBool,
     dir: PathBuf,
     tuning: tuning::Tuning,
     corruption_stats: Mutex<CorruptionStats>,
@@ -105,7 +105,7 @@ impl RocksEngine {
             disk_iterators: IteratorPool::new(Tier::Disk),
             open: RwLock::new(Some(Arc::new(db))),
             is_read_only: AtomicBool::new(is_read_only),
-            is_unsynced: AtomicBool::default(),
+            has_unsynced_writes: AtomicBool::default(),
             dir,
             tuning,
             corruption_stats: Mutex::default(),
@@ -135,7 +135,7 @@ impl RocksEngine {
             Ok(db) => {
                 **open = Some(Arc::new(db));
                 // Recovery has flushed the write-ahead log to SST files.
-                self.is_unsynced.store(false, Ordering::Release);
+                self.has_unsynced_writes.store(false, Ordering::Release);
                 Ok(())
             }
             Err(error) => {
@@ -147,7 +147,7 @@ impl RocksEngine {
 
     /// Rejects writes until the database is reopened.
     fn stop_writes(&self) {
-        self.is_unsynced.store(true, Ordering::Release);
+        self.has_unsynced_writes.store(true, Ordering::Release);
         self.is_read_only.store(true, Ordering::Release);
     }
 
@@ -205,7 +205,7 @@ impl RocksEngine {
         key: &[u8],
         visit: &mut Visit<'_>,
     ) -> Result<WalkResult, StorageError> {
-        walk(&mut RocksCursor(iterator), key, |at| at.starts_with(key), visit)?;
+        walk(&mut RocksCursor(iterator), key, |entry_key| entry_key.starts_with(key), visit)?;
         match iterator.status() {
             Ok(()) => Ok(WalkResult::Done),
             Err(error) if error.kind() == ErrorKind::Incomplete => Ok(WalkResult::Incomplete),
@@ -284,7 +284,11 @@ impl Engine for RocksEngine {
 
     fn sync(&self) -> Result<(), StorageError> {
         if self.is_read_only.load(Ordering::Acquire) {
-            return if self.is_unsynced.load(Ordering::Acquire) { Err(read_only_error()) } else { Ok(()) };
+            return if self.has_unsynced_writes.load(Ordering::Acquire) {
+                Err(read_only_error())
+            } else {
+                Ok(())
+            };
         }
         self.database()?.flush_wal(true).map_err(|error| self.storage_error(error))
     }
@@ -482,7 +486,7 @@ fn storage_error(error: rocksdb::Error) -> StorageError {
 fn classify_error(kind: &ErrorKind, detail: String) -> StorageError {
     match kind {
         ErrorKind::Corruption => StorageError::corrupt(detail),
-        ErrorKind::IOError if NO_SPACE.iter().any(|text| detail.contains(text)) => {
+        ErrorKind::IOError if NO_SPACE_MESSAGES.iter().any(|text| detail.contains(text)) => {
             StorageError::Full { detail }
         }
         _ => StorageError::Failed { detail },

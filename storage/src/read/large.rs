@@ -17,7 +17,7 @@ const ATTEMPTS_MAX: usize = 8;
 
 /// What [`LargeKeyReader::scan`] does with an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Choice {
+pub(crate) enum ElementAction {
     Keep,
     /// Omit the element, but include it in the record's lengths and digest.
     Count,
@@ -64,7 +64,7 @@ impl<'a> LargeKeyReader<'a> {
         &self,
         strings: Strings,
         from: ElementId,
-        mut choose: impl FnMut(ElementId, Version, Option<&[u8]>) -> Choice,
+        mut choose: impl FnMut(ElementId, Version, Option<&[u8]>) -> ElementAction,
     ) -> Result<RecordAssembler, StorageError> {
         let mut assembler = RecordAssembler::default();
         assembler.cells.elements_mut().raise_base(self.base);
@@ -84,10 +84,10 @@ impl<'a> LargeKeyReader<'a> {
                 return Ok(Advance::NextCell);
             }
             match choose(id, key.version, value.body.bytes()) {
-                Choice::Keep => return assembler.add_row(&key, &value, strings),
-                Choice::Count => elements.count(id, key.version, value.body.bytes()),
-                Choice::Skip => {}
-                Choice::Stop => return Ok(Advance::Register),
+                ElementAction::Keep => return assembler.add_row(&key, &value, strings),
+                ElementAction::Count => elements.add_to_summary(id, key.version, value.body.bytes()),
+                ElementAction::Skip => {}
+                ElementAction::Stop => return Ok(Advance::Register),
             }
             Ok(Advance::NextCell)
         })?;
@@ -102,11 +102,11 @@ impl<'a> LargeKeyReader<'a> {
         is_wanted: impl Fn(Version, Option<&[u8]>) -> bool,
     ) -> Result<RecordAssembler, StorageError> {
         for _ in 0..ATTEMPTS_MAX {
-            let (mut oldest, mut has_one) = (None::<Version>, false);
+            let (mut oldest, mut has_kept_one) = (None::<Version>, false);
             let assembler = self.scan(Strings::None, ElementId::FIRST, |_, version, content| {
                 oldest = Some(oldest.map_or(version, |oldest| oldest.min(version)));
-                let should_keep = is_wanted(version, content) && !std::mem::replace(&mut has_one, true);
-                if should_keep { Choice::Keep } else { Choice::Count }
+                let should_keep = is_wanted(version, content) && !std::mem::replace(&mut has_kept_one, true);
+                if should_keep { ElementAction::Keep } else { ElementAction::Count }
             })?;
             self.base = assembler.complete.as_ref().map_or(self.base, |record| record.base().max(self.base));
             // If a new register superseded elements that were already counted, start over: they cannot be
@@ -123,12 +123,13 @@ impl<'a> LargeKeyReader<'a> {
     /// Reads a projection: the elements with the IDs in `ids`, and whether the key has other elements of each
     /// kind. Long strings are left empty.
     pub(crate) fn projection(&self, ids: &[u8]) -> Result<RecordAssembler, StorageError> {
-        let named: BTreeSet<ElementId> = ElementId::decode_all(ids).chain([ElementId::REWRITTEN]).collect();
+        let requested: BTreeSet<ElementId> =
+            ElementId::decode_all(ids).chain([ElementId::REWRITTEN]).collect();
         let mut assembler = RecordAssembler::default();
         self.engine.walk_key(&self.key_prefix, Tier::Disk, &mut |row_key, row_value| {
             let (key, value) = (decode_row_key(row_key)?, decode_row_value(row_value)?);
             let id = match key.cell {
-                Cell::Element { id } if !is_collection_wide(id) && !named.contains(&id) => id,
+                Cell::Element { id } if !is_collection_wide(id) && !requested.contains(&id) => id,
                 _ => return assembler.add_row(&key, &value, Strings::Short),
             };
             let elements = assembler.cells.elements_mut();
@@ -142,7 +143,7 @@ impl<'a> LargeKeyReader<'a> {
                 return Ok(Advance::NextCell);
             }
             let next_kind = ElementKind::from_code(id.kind as u8 + 1).map(|kind| ElementId { kind, raw: 0 });
-            let next = named.range(id..).next().copied().into_iter().chain(next_kind).min();
+            let next = requested.range(id..).next().copied().into_iter().chain(next_kind).min();
             Ok(next.map_or(Advance::Register, Advance::Element))
         })?;
         Ok(assembler)

@@ -129,12 +129,12 @@ impl<'a> RecordBuilder<'a> {
         if self.elements.is_empty() {
             return record;
         }
-        record.with_elements(self.elements.above(self.base()).end_bulk_load())
+        record.with_elements(self.elements.newer_than(self.base()).end_bulk_load())
     }
 
     /// The collected elements, if there are any.
     pub(crate) fn elements(&self) -> Option<Elements> {
-        Some(self.elements.above(self.base()).end_bulk_load()).filter(|elements| !elements.is_empty())
+        Some(self.elements.newer_than(self.base()).end_bulk_load()).filter(|elements| !elements.is_empty())
     }
 
     /// Appends the encoding of the collected rows, without the elements. Appends nothing if there are no such

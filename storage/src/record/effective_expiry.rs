@@ -54,7 +54,7 @@ impl Record {
     /// The effective expiry under `flush_version`: the key has a [view](Record::view) before that time, and
     /// none after. Cheap for keys without siblings.
     pub(crate) fn effective_expiry(&self, flush_version: Version) -> EffectiveExpiry {
-        let elements = self.elements().map(|elements| elements.since(flush_version));
+        let elements = self.elements().map(|elements| elements.borrow_newer_than(flush_version));
         let collection = elements.filter(|elements| elements.kind().is_some());
         // A string takes precedence over elements.
         self.effective_string_expiry(flush_version).max(
@@ -75,15 +75,15 @@ impl Record {
     /// The effective expiry of the [plain view](Record::plain_view).
     fn effective_plain_expiry(&self, flush_version: Version) -> EffectiveExpiry {
         let register = self.register().filter(|register| register.version > flush_version);
-        let elements = self.elements().map(|elements| elements.since(flush_version));
+        let elements = self.elements().map(|elements| elements.borrow_newer_than(flush_version));
         let elements = elements.as_deref();
         let exists = register.is_some_and(|register| register.value.is_some())
             && !elements.is_some_and(Elements::is_rewritten)
             || elements.is_some_and(Elements::has_string)
             || self.active_counters_above(flush_version).next().is_some();
-        match elements.and_then(Elements::deadline) {
+        match elements.and_then(Elements::expiry_override) {
             _ if !exists => EffectiveExpiry::ABSENT,
-            Some(deadline) => EffectiveExpiry::from_expiry(deadline),
+            Some(expiry) => EffectiveExpiry::from_expiry(expiry),
             None if register.is_some_and(|register| register.is_swept()) => EffectiveExpiry::ABSENT,
             None => EffectiveExpiry::from_expiry(register.and_then(|register| register.expiry)),
         }
@@ -93,14 +93,14 @@ impl Record {
     fn effective_sibling_expiry(&self) -> EffectiveExpiry {
         let state = self.sibling_state();
         let live = state.set.siblings().iter().filter(|sibling| sibling.is_live(UnixMillis(0)));
-        let longest = live
+        let latest = live
             .map(|sibling| EffectiveExpiry::from_expiry(sibling.expiry))
             .fold(EffectiveExpiry::ABSENT, EffectiveExpiry::max);
         match state.plain {
             Some(dot) if !state.set.seen().covers(dot) => {
-                longest.max(self.effective_plain_expiry(Version::ZERO))
+                latest.max(self.effective_plain_expiry(Version::ZERO))
             }
-            _ => longest,
+            _ => latest,
         }
     }
 }

@@ -37,9 +37,9 @@ pub(super) fn decode_elements(bytes: &[u8]) -> Option<Record> {
     elements.add_omitted_kinds(*omitted_kinds);
     while !rest.is_empty() {
         let (fixed, after) = rest.split_at_checked(FIXED_BYTES)?;
-        let (&kind, at) = fixed.split_first()?;
+        let (&kind, raw) = fixed.split_first()?;
         let id =
-            ElementId { kind: ElementKind::from_code(kind)?, raw: u128::from_be_bytes(*at.first_chunk()?) };
+            ElementId { kind: ElementKind::from_code(kind)?, raw: u128::from_be_bytes(*raw.first_chunk()?) };
         let (content, after) = take_content(id, after)?;
         elements.put(id, version_at(fixed, 17)?, content);
         rest = after;

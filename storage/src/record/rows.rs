@@ -63,8 +63,8 @@ impl Record {
         let (base, sibling_base) = (self.base(), self.sibling_base());
         self.rows(key).filter(move |row| {
             let is_superseded = match row.body {
-                Body::Counter { base: own, .. } => own < base,
-                Body::Siblings { base: own, .. } => own < sibling_base,
+                Body::Counter { base: row_base, .. } => row_base < base,
+                Body::Siblings { base: row_base, .. } => row_base < sibling_base,
                 Body::Tombstone | Body::Value(_) | Body::ValueWithEncoding(..) => false,
             };
             !is_superseded && !other.covers(row)

@@ -80,7 +80,7 @@ impl StagedSiblings<'_> {
     /// this row, as for registers (see [`Register::is_superseded_by`]). Values are swept individually, so the
     /// form with fewer swept values is the earlier one.
     fn is_superseded_by(&self, other: &StagedSiblings<'_>) -> bool {
-        let swept = |staged: &StagedSiblings<'_>| decoded(&staged.cell()).swept();
+        let swept = |staged: &StagedSiblings<'_>| decoded(&staged.cell()).swept_count();
         self.version < other.version
             || self.version == other.version && self.set != other.set && swept(self) > swept(other)
     }
@@ -186,8 +186,9 @@ impl Record {
         }
         let counters = self.active_counters().map(|cell| cell.version.hlc.0);
         let value = self.register().filter(|register| register.value.is_some()).map(|_| base.hlc.0);
-        let changed = self.elements().filter(|elements| elements.has_string()).map(|own| own.newest().hlc.0);
-        let event = counters.chain(value).chain(changed).max()?;
+        let string_element =
+            self.elements().filter(|elements| elements.has_string()).map(|elements| elements.newest().hlc.0);
+        let event = counters.chain(value).chain(string_element).max()?;
         Some(Dot { event, actor: PLAIN })
     }
 
@@ -238,14 +239,14 @@ impl Record {
         if count == 0 || count > CELLS_MAX {
             return Err(MalformedRecord);
         }
-        let mut before = None;
+        let mut previous_actor = None;
         for _ in 0..count {
             let (cell, after) = take_cell(rest).ok_or(MalformedRecord)?;
-            let is_in_order = before.is_none_or(|before| before < cell.actor);
+            let is_in_order = previous_actor.is_none_or(|previous_actor| previous_actor < cell.actor);
             if !is_in_order || SiblingSet::decode(cell.set).is_err() {
                 return Err(MalformedRecord);
             }
-            before = Some(cell.actor);
+            previous_actor = Some(cell.actor);
             rest = after;
         }
         if rest.is_empty() { Ok(()) } else { Err(MalformedRecord) }
@@ -329,7 +330,7 @@ pub(super) fn put_cells(out: &mut Vec<u8>, cells: &[SiblingCell<'_>]) {
 /// disk, and with it its persisted clock bound, might reuse a version as a different actor.)
 fn dominates(other: &SiblingCell<'_>, cell: &SiblingCell<'_>) -> bool {
     let is_newer = (other.version, other.actor) >= (cell.version, cell.actor);
-    is_newer && decoded(other).descends(&decoded(cell))
+    is_newer && decoded(other).descends_from(&decoded(cell))
 }
 
 /// Decodes the set of a cell. Cells are validated on input.

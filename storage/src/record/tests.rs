@@ -211,7 +211,7 @@ fn a_record_drops_redundant_sibling_cells() {
     assert_eq!(merged.rows_missing_in(&concurrent, key).collect::<Vec<_>>(), [both]);
     assert_eq!(merged.digest(), register.merge(&Record::from_row(&both)).digest());
     let replaced = merged.merge(&Record::from_register(version(9), None, None));
-    assert!(replaced.is_plain() && replaced.view(NOW).is_none());
+    assert!(replaced.is_register_only() && replaced.view(NOW).is_none());
     assert_eq!(
         merged.apply_flush_version(version(6)).view(NOW),
         None,
@@ -222,17 +222,18 @@ fn a_record_drops_redundant_sibling_cells() {
 #[test]
 fn the_newer_of_two_equivalent_sibling_cells_wins_on_every_replica() {
     let seen = [(1, 4), (2, 4)];
-    let emptied = |actor: u64, hlc: u64| {
-        let mut only = SiblingSet::default();
+    let row_without_values = |actor: u64, hlc: u64| {
+        let mut set = SiblingSet::default();
         let mut context = VersionVector::default();
         seen.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
-        only.discard(&context);
+        set.discard(&context);
         let mut bytes = Vec::new();
-        only.encode(&mut bytes);
+        set.encode(&mut bytes);
         let body = Body::Siblings { base: Version::ZERO, set: Vec::leak(bytes) };
         Row { body, ..siblings(actor, hlc, Version::ZERO, &[], b"") }
     };
-    let [older, newer] = [Record::from_row(&emptied(2, 6)), Record::from_row(&emptied(1, 7))];
+    let [older, newer] =
+        [Record::from_row(&row_without_values(2, 6)), Record::from_row(&row_without_values(1, 7))];
     assert_eq!(older.merge(&newer), newer);
     assert_eq!(newer.merge(&older), newer);
     let key = KeyRef::new(0, b"k");
@@ -301,9 +302,9 @@ fn corrupt_sibling_cells_are_rejected_without_panicking() {
 #[test]
 fn a_hyperloglog_without_a_register_value_is_live() {
     let mut patch = Patch::default();
-    patch.put(ElementId::sketch(1), b"", &HyperLogLog::default().into_string());
+    patch.put(ElementId::sketch(1), b"", &HyperLogLog::default().into_bytes());
     let patch = patch.into_bytes();
-    let added = |hlc| {
+    let sketch_record = |hlc| {
         Record::from_row(&Row {
             key: KeyRef::new(0, b"k"),
             cell: Cell::Patch,
@@ -313,12 +314,12 @@ fn a_hyperloglog_without_a_register_value_is_live() {
         })
     };
     let deleted = Record::from_register(version(5), None, None);
-    for record in [added(6), added(6).merge(&deleted)] {
+    for record in [sketch_record(6), sketch_record(6).merge(&deleted)] {
         assert!(record.is_live(NOW) && !record.is_dead_at(Hlc(99)), "{record:?}");
         assert_eq!(record.view(NOW).is_some(), record.is_live(NOW));
     }
-    assert!(added(4).merge(&deleted).is_dead_at(Hlc(99)));
-    let expired = Record::from_register(version(5), Some(NOW), Some(b"v")).merge(&added(6));
+    assert!(sketch_record(4).merge(&deleted).is_dead_at(Hlc(99)));
+    let expired = Record::from_register(version(5), Some(NOW), Some(b"v")).merge(&sketch_record(6));
     assert!(!expired.is_live(NOW) && expired.view(NOW).is_none());
 }
 

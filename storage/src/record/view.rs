@@ -61,8 +61,8 @@ impl Record {
 
     /// The key's string at `now`, if it has no siblings, counters or HyperLogLog additions.
     pub fn text(&self, now: UnixMillis) -> Option<ChunkedString<'_>> {
-        let is_composite =
-            self.has_counters() || self.elements().is_some_and(|own| own.len(ElementKind::Sketch) > 0);
+        let is_composite = self.has_counters()
+            || self.elements().is_some_and(|elements| elements.len(ElementKind::Sketch) > 0);
         if self.has_sibling_cells() || is_composite || !self.has_string() || self.has_expired(now) {
             return None;
         }
@@ -87,8 +87,8 @@ impl Record {
     pub fn detached(self) -> Record {
         match self.collection() {
             Some(shared) if self.assembled_bytes() / 2 > self.bytes() => {
-                let own = Arc::new(Collection::clone(shared));
-                self.with_collection(Some(own))
+                let copy = Arc::new(Collection::clone(shared));
+                self.with_collection(Some(copy))
             }
             _ => self,
         }
@@ -103,13 +103,13 @@ impl Record {
 
     /// The string's most recently set expiry.
     pub(super) fn string_expiry(&self) -> Option<UnixMillis> {
-        let deadline = self.elements().and_then(Elements::deadline);
-        deadline.unwrap_or_else(|| self.register().and_then(|register| register.expiry))
+        let expiry_override = self.elements().and_then(Elements::expiry_override);
+        expiry_override.unwrap_or_else(|| self.register().and_then(|register| register.expiry))
     }
 
     /// Whether the key's value has expired at `now`. A write must not build on an expired value.
     pub fn has_expired(&self, now: UnixMillis) -> bool {
-        match self.elements().and_then(Elements::deadline) {
+        match self.elements().and_then(Elements::expiry_override) {
             Some(at) => at.is_some_and(|at| at <= now),
             None => self.register().is_some_and(|register| register.is_expired(now)),
         }
@@ -124,7 +124,8 @@ impl Record {
     /// Whether this replica swept the value although another replica had extended its expiry. Repair must
     /// then restore the value.
     pub(super) fn is_swept_too_early(&self) -> bool {
-        let is_extended = |elements: &Elements| elements.deadline().is_some() && !elements.is_rewritten();
+        let is_extended =
+            |elements: &Elements| elements.expiry_override().is_some() && !elements.is_rewritten();
         self.elements().is_some_and(is_extended)
             && self.register().is_some_and(|register| register.is_swept())
     }

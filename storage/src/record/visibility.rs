@@ -27,7 +27,7 @@ impl Record {
 
     /// Drops the elements at or below `flush_version`, so that each reader does not have to filter them.
     pub(crate) fn without_flushed_elements(self, flush_version: Version) -> Record {
-        match self.elements().map(|elements| elements.above(flush_version)) {
+        match self.elements().map(|elements| elements.newer_than(flush_version)) {
             Some(elements) => self.with_elements(elements),
             None => self,
         }
@@ -36,9 +36,9 @@ impl Record {
     /// A quick check, on the flags byte, of whether the record can be dead at any GC watermark. Plain values
     /// without an expiry and absent keys never are.
     pub fn may_be_dead(&self) -> bool {
-        let is_empty = |elements: &Elements| elements.kind().is_none();
+        let has_no_live_element = |elements: &Elements| elements.kind().is_none();
         self.head().first().is_some_and(|flags| flags & (TOMBSTONE | EXPIRY | SIBLINGS) != 0)
-            || self.elements().is_some_and(is_empty)
+            || self.elements().is_some_and(has_no_live_element)
     }
 
     /// Whether the key is dead at `gc_watermark`: its register is at or below the watermark, and is either a

@@ -119,8 +119,8 @@ impl World {
 
     /// Events have gaps, like timestamps, and the replicas' clocks are skewed.
     fn event(&self, replica: usize, context: &VersionVector) -> u64 {
-        let clock = self.next * 3 % 50 + replica as u64 * 7;
-        clock.max(1 + self.sets[replica].seen().newest().max(context.newest()))
+        let hlc = self.next * 3 % 50 + replica as u64 * 7;
+        hlc.max(1 + self.sets[replica].seen().newest().max(context.newest()))
     }
 
     fn write(&mut self, replica: usize, replaced: BTreeSet<u64>) {
@@ -161,7 +161,7 @@ proptest! {
             for b in &world.sets {
                 let joined = a.join(b);
                 prop_assert_eq!(&joined, &b.join(a));
-                prop_assert_eq!(a.descends(b), &joined == a);
+                prop_assert_eq!(a.descends_from(b), &joined == a);
                 for c in &world.sets {
                     prop_assert_eq!(joined.join(c), a.join(&b.join(c)));
                 }
@@ -186,7 +186,7 @@ proptest! {
             }
             let due = set.siblings.iter().filter(|sibling| !sibling.is_live(UnixMillis(*now))).count();
             prop_assert_eq!(set.sweep(UnixMillis(*now)), (due > 0).then_some(due * 8));
-            prop_assert_eq!((set.swept(), set.sweep(UnixMillis(*now))), (due, None));
+            prop_assert_eq!((set.swept_count(), set.sweep(UnixMillis(*now))), (due, None));
             prop_assert!(set.due_at().is_none_or(|at| at > UnixMillis(*now)));
         }
         for (a, unswept) in world.sets.iter().zip(&sets) {
@@ -194,7 +194,7 @@ proptest! {
             for (b, unswept_b) in world.sets.iter().zip(&sets) {
                 let joined = a.join(b);
                 prop_assert_eq!(&joined, &b.join(a));
-                prop_assert_eq!(a.descends(b), unswept.descends(unswept_b));
+                prop_assert_eq!(a.descends_from(b), unswept.descends_from(unswept_b));
                 for c in &world.sets {
                     prop_assert_eq!(joined.join(c), a.join(&b.join(c)));
                 }
@@ -238,9 +238,9 @@ proptest! {
             bytes.insert(0, 1 + u8::from(bytes.len() % 2 == 0));
         }
         if let Ok(set) = SiblingSet::decode(&bytes) {
-            let mut again = Vec::new();
-            set.encode(&mut again);
-            prop_assert_eq!(again, bytes);
+            let mut reencoded = Vec::new();
+            set.encode(&mut reencoded);
+            prop_assert_eq!(reencoded, bytes);
         }
     }
 }
@@ -283,11 +283,14 @@ fn the_encoding_is_the_documented_one() {
     expected.extend_from_slice(b"ab");
     assert_eq!(swept, expected);
     // A value without an expiry cannot be swept, and a set without swept values must use the other format.
-    let head = |format: u8, heads: &[u8]| [&[format][..], &swept[1..18], heads].concat();
-    for bytes in [head(2, &[1, 0, 0, 0, 0]), head(2, &[1, 0, 0, 0xc8, 0x01, 1]), head(2, &[0])] {
+    let encoded_set =
+        |format: u8, sibling_headers: &[u8]| [&[format][..], &swept[1..18], sibling_headers].concat();
+    for bytes in
+        [encoded_set(2, &[1, 0, 0, 0, 0]), encoded_set(2, &[1, 0, 0, 0xc8, 0x01, 1]), encoded_set(2, &[0])]
+    {
         assert_eq!(SiblingSet::decode(&bytes), Err(MalformedSiblings), "{bytes:?}");
     }
-    assert!(SiblingSet::decode(&head(2, &[1, 0, 0, 0xc8, 0x01, 0])).is_ok());
+    assert!(SiblingSet::decode(&encoded_set(2, &[1, 0, 0, 0xc8, 0x01, 0])).is_ok());
 }
 
 /// The case that plain version vectors get wrong (Preguiça et al. 2010, section 2): two clients write through

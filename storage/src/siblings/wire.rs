@@ -58,7 +58,7 @@ impl<'a> SiblingSet<'a> {
             self.siblings.len() <= SIBLINGS_ENCODED_MAX,
             "the writer must limit the number of siblings"
         );
-        let has_swept = self.swept() > 0;
+        let has_swept = self.swept_count() > 0;
         out.push(if has_swept { FORMAT_SWEPT } else { FORMAT });
         self.seen.encode(out);
         varint::put(out, self.siblings.len() as u64);
@@ -98,7 +98,7 @@ impl<'a> SiblingSet<'a> {
         }
         let is_in_order = siblings.is_sorted_by(|a, b| super::sort_key(a.dot) < super::sort_key(b.dot));
         let set = SiblingSet { seen, siblings };
-        let matches_format = (set.swept() > 0) == may_be_swept;
+        let matches_format = (set.swept_count() > 0) == may_be_swept;
         if rest.is_empty() && is_in_order && matches_format { Ok(set) } else { Err(MalformedSiblings) }
     }
 }

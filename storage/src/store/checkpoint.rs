@@ -56,12 +56,12 @@ impl Checkpoint {
     pub fn page(&self, from: u64) -> Result<ScanPage, StorageError> {
         let range = ScanSpec { db: None, from, end: PREFIX_END, detail: Detail::Values };
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        let next = scan::each_key(self.0.engine.as_ref(), range, &|_, _| true, &mut |key_info| {
-            if let Some((db, key, record)) = key_info.entry {
+        let next = scan::for_each_key(self.0.engine.as_ref(), range, &|_, _| true, &mut |scanned_key| {
+            if let Some((db, key, record)) = scanned_key.entry {
                 bytes += key.len() + record.bytes();
-                entries.push((db, key.to_vec(), self.0.visible(KeyRef::new(db, key), record)));
+                entries.push((db, key.to_vec(), self.0.apply_visibility(KeyRef::new(db, key), record)));
             }
-            key_info.keys < PAGE_KEYS && bytes < PAGE_BYTES
+            scanned_key.keys_scanned < PAGE_KEYS && bytes < PAGE_BYTES
         })?;
         Ok(ScanPage { entries, next })
     }

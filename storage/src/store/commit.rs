@@ -6,7 +6,7 @@ use super::Store;
 use crate::batch::{Batch, StagedRow};
 use crate::cache;
 use crate::changes::KeyChange;
-use crate::encode::{decode_row_key, decode_row_value, row_of};
+use crate::encode::{assemble_row, decode_row_key, decode_row_value};
 use crate::error::StorageError;
 use crate::key::{KeyRef, REPEATED_NAME_BYTES_MAX, repeated_name_bytes};
 use crate::options::FsyncPolicy;
@@ -45,7 +45,7 @@ impl Store {
     ///
     /// # Errors
     /// As [`Store::commit`]. Earlier rows may be stored.
-    pub fn push_in_parts<'a>(
+    pub fn push_in_batches<'a>(
         &self,
         batch: &mut Batch,
         rows: impl IntoIterator<Item = Row<'a>>,
@@ -68,12 +68,12 @@ impl Store {
     /// row would undo the rejected one. The rejected row is therefore written first, once space is available.
     /// (If writes never resume, the store is reopened by a new process, which is a different actor.)
     fn retain_rejected_rows(&self, batch: &mut Batch) {
-        let (mut rejected, own) = (self.rejected_rows.lock(), batch.actor());
+        let (mut rejected, own_actor) = (self.rejected_rows.lock(), batch.actor());
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         for staged in chunks.flatten() {
-            if let Some(Parsed { key, row, .. }) = parse(&staged)
+            if let Some(ParsedRow { key, row, .. }) = parse(&staged)
                 && let Cell::Counter { actor } | Cell::Siblings { actor } = row.cell
-                && own.is_some_and(|own| is_same_process(actor, own))
+                && own_actor.is_some_and(|own_actor| is_same_process(actor, own_actor))
             {
                 rejected.push(&Row { key: KeyRef::new(key.db, key.key), ..row });
             }
@@ -109,9 +109,9 @@ impl Store {
         }
         let _hint_guard = self.hints.commit_guard();
         self.write_with_clock_mark(batch)?;
-        self.hints.note_stored(batch.hints());
-        self.hints.note_marked(batch.repair_marks());
-        self.hints.note_dropped(batch.hints_dropped());
+        self.hints.record_stored(batch.hints());
+        self.hints.record_repair_marks(batch.repair_marks());
+        self.hints.record_dropped(batch.hints_dropped());
         Ok(())
     }
 
@@ -124,8 +124,8 @@ impl Store {
     }
 
     fn write_rows(&self, batch: &mut Batch) -> Result<(), StorageError> {
-        batch.begin(&self.cache);
-        let marking = self.tree.begin(batch);
+        batch.begin_in_cache(&self.cache);
+        let pending_marks = self.tree.begin(batch);
         if self.space.record_write(batch.bytes()) {
             self.space.update(self.engine.space(), None);
         }
@@ -142,8 +142,8 @@ impl Store {
         if let Err(StorageError::Full { .. }) = written {
             batch.abandon(&self.cache);
         }
-        written.map_err(|error| self.fail(&error))?;
-        let _in_flight = marking.written();
+        written.map_err(|error| self.handle_write_error(&error))?;
+        let _in_flight = pending_marks.confirm_written();
         self.commits.fetch_add(1, Ordering::Relaxed);
         self.rows_committed.fetch_add(batch.len() as u64, Ordering::Relaxed);
         self.finish(batch);
@@ -154,21 +154,26 @@ impl Store {
     fn finish(&self, batch: &mut Batch) {
         self.newest.fetch_max(batch.newest().0, Ordering::SeqCst);
         let visibility = self.visibility();
-        let mut changes = Vec::new();
+        let mut transitions = Vec::new();
         let (scratch, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         for chunk in chunks {
             self.cache.prefetch(chunk.clone().map(|staged| staged.hash));
             for staged in chunk {
-                let Some(Parsed { key, row, is_in_parts }) = parse(&staged) else { continue };
+                let Some(ParsedRow { key, row, is_in_parts }) = parse(&staged) else { continue };
                 if matches!(row.cell, Cell::Register | Cell::Patch) {
-                    self.bounds.raise(staged.hash, row.version.hlc);
+                    self.bounds.record_write(staged.hash, row.version.hlc);
                 }
-                let change = if is_in_parts {
-                    self.cache.finish_long(staged.hash, staged.ticket, &row, visibility.flush_version(key.db))
+                let transition = if is_in_parts {
+                    self.cache.finish_long_string(
+                        staged.hash,
+                        staged.ticket,
+                        &row,
+                        visibility.flush_version(key.db),
+                    )
                 } else {
                     self.cache.finish(staged.hash, staged.ticket, &row, &visibility, scratch)
                 };
-                changes.extend(change.map(|change| (key.slot(), key.db, change)));
+                transitions.extend(transition.map(|transition| (key.slot(), key.db, transition)));
             }
         }
         // After this fence, a caller that checks for RMWs sees every RMW that missed these rows (see
@@ -177,15 +182,15 @@ impl Store {
         fence(Ordering::SeqCst);
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         self.changes.add(chunks.flatten().filter_map(|staged| {
-            let Parsed { key, row, .. } = parse(&staged)?;
+            let ParsedRow { key, row, .. } = parse(&staged)?;
             Some(KeyChange { db: key.db, key: key.key.to_vec(), version: row.version })
         }));
-        self.key_counts.apply(&changes, &visibility.flush_versions);
+        self.key_counts.apply(&transitions, &visibility.flush_versions);
     }
 }
 
 /// A decoded staged row.
-struct Parsed<'a> {
+struct ParsedRow<'a> {
     /// Only the top 32 bits of this key's ring position are set.
     key: KeyRef<'a>,
     row: Row<'a>,
@@ -194,8 +199,8 @@ struct Parsed<'a> {
 }
 
 /// Always `Some`, because the batch encoded the row itself.
-fn parse<'a>(staged: &StagedRow<'a>) -> Option<Parsed<'a>> {
-    let (parts, value) = (decode_row_key(staged.key).ok()?, decode_row_value(staged.value).ok()?);
-    let key = KeyRef::at(parts.db, parts.key, u64::from(parts.prefix) << 32);
-    Some(Parsed { key, row: row_of(key, &parts, &value), is_in_parts: value.parts_bytes > 0 })
+fn parse<'a>(staged: &StagedRow<'a>) -> Option<ParsedRow<'a>> {
+    let (decoded_key, value) = (decode_row_key(staged.key).ok()?, decode_row_value(staged.value).ok()?);
+    let key = KeyRef::at(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
+    Some(ParsedRow { key, row: assemble_row(key, &decoded_key, &value), is_in_parts: value.parts_bytes > 0 })
 }

@@ -99,21 +99,21 @@ impl Store {
         if slots.is_empty() {
             return Ok(());
         }
-        let _replacing = self.replacing.read();
+        let _salvage_guard = self.salvage_lock.read();
         let (visibility, is_filling_filter) = (self.visibility(), self.is_filling_filter());
         let (mut results, mut scanned, mut keys_left) = (Vec::new(), 0, keys_max);
         for run in slots.runs() {
             if keys_left == 0 {
                 break;
             }
-            let mut pending = self.key_counts.begin(run);
-            let mut walk =
+            let mut pending = self.key_counts.begin_recount(run);
+            let mut progress =
                 RecountProgress { now, keys_left, is_filling_filter, ..RecountProgress::default() };
-            self.walk(run, &visibility, &mut walk)?;
-            scanned += walk.scanned;
-            keys_left = keys_left.saturating_sub(walk.scanned + SEEK_COST_KEYS);
-            pending.end_before(walk.end);
-            results.push((pending, walk.counts));
+            self.scan_run(run, &visibility, &mut progress)?;
+            scanned += progress.scanned;
+            keys_left = keys_left.saturating_sub(progress.scanned + SEEK_COST_KEYS);
+            pending.end_before(progress.end);
+            results.push((pending, progress.counts));
         }
         // Wait until every commit that the scan may have seen has updated the key counts.
         if !self.tree.await_commits(blocking) {
@@ -131,27 +131,27 @@ impl Store {
     }
 
     /// Scans the slots of `run` until the key limit is reached. Always completes the first slot.
-    fn walk(
+    fn scan_run(
         &self,
         run: SlotRun,
         visibility: &Visibility,
-        walk: &mut RecountProgress,
+        progress: &mut RecountProgress,
     ) -> Result<(), StorageError> {
         let PrefixRange { from, end } = run.prefixes();
         let range = ScanSpec { db: None, from, end, detail: Detail::Expiry(visibility) };
-        scan::each_key(self.engine.as_ref(), range, &|_, _| true, &mut |key_info| {
-            let Some((db, key, record)) = key_info.entry else { return true };
-            if walk.scanned >= walk.keys_left && walk.slot != key_info.slot {
-                walk.end = walk.end.or(Some(key_info.slot));
+        scan::for_each_key(self.engine.as_ref(), range, &|_, _| true, &mut |scanned_key| {
+            let Some((db, key, record)) = scanned_key.entry else { return true };
+            if progress.scanned >= progress.keys_left && progress.slot != scanned_key.slot {
+                progress.end = progress.end.or(Some(scanned_key.slot));
                 return false;
             }
-            (walk.slot, walk.scanned) = (key_info.slot, walk.scanned + 1);
-            if walk.is_filling_filter {
+            (progress.slot, progress.scanned) = (scanned_key.slot, progress.scanned + 1);
+            if progress.is_filling_filter {
                 self.cache.add_to_filter(KeyRef::new(db, key).hash64());
             }
-            let effective_expiry = visibility.effective_expiry(key_info.slot, db, record);
-            if effective_expiry.is_live_at(walk.now) {
-                walk.counts.add(key_info.slot, db, effective_expiry);
+            let effective_expiry = visibility.effective_expiry(scanned_key.slot, db, record);
+            if effective_expiry.is_live_at(progress.now) {
+                progress.counts.add(scanned_key.slot, db, effective_expiry);
             }
             true
         })?;

@@ -3,11 +3,11 @@
 
 use super::Store;
 use crate::batch::Batch;
-use crate::encode::{decode_row_key, decode_row_value, put_expiry_key, put_key, row_of};
+use crate::encode::{assemble_row, decode_row_key, decode_row_value, put_expiry_key, put_key};
 use crate::engine::{Advance, Engine, Tier};
 use crate::error::StorageError;
 use crate::family::Family;
-use crate::hints::{self, ExpiryPass, Hint, HintCounts, HintStats};
+use crate::hints::{self, Hint, HintCounts, HintExpiryPass, HintStats};
 use crate::incomplete;
 use crate::key::{KeyRef, Slot};
 use crate::key_counts::ExpiryTransition;
@@ -48,60 +48,60 @@ impl Store {
         let removal = self.hints.begin_removal();
         let mut found = Vec::new();
         for hint in replayed {
-            let mut name = Vec::new();
-            hints::put_key(&mut name, target, hint.key());
-            let value = self.engine.get(Family::Hints, &name)?;
+            let mut hint_key = Vec::new();
+            hints::put_key(&mut hint_key, target, hint.key());
+            let value = self.engine.get(Family::Hints, &hint_key)?;
             if value.as_deref() == Some(&Hint::value(hint.missed, hint.sequence)[..]) {
-                found.push((name, hint));
+                found.push((hint_key, hint));
             }
         }
         removal.finish(|concurrent| {
             let (mut batch, mut removed) = (Batch::default(), Vec::new());
-            for (name, hint) in found {
+            for (hint_key, hint) in found {
                 if !concurrent.has_hint(hint.key().hash64()) {
-                    batch.delete(Family::Hints, &name);
+                    batch.delete(Family::Hints, &hint_key);
                     removed.push((target, hint.clone()));
                 }
             }
             self.write_removal(&mut batch)?;
-            self.hints.note_removed(&removed, false);
+            self.hints.record_removed(&removed, false);
             Ok(removed.len())
         })
     }
 
     /// Examines the next `limit` hints of a pass. Removes those for rows older than `before` and those for
     /// departed nodes, and marks their slots for repair in the same batch. Returns `None` when the pass is
-    /// complete; begin the next one with [`ExpiryPass::default`].
+    /// complete; begin the next one with [`HintExpiryPass::default`].
     pub fn expire_hints(
         &self,
-        mut pass: ExpiryPass,
+        mut pass: HintExpiryPass,
         before: Hlc,
         limit: usize,
-    ) -> Result<Option<ExpiryPass>, StorageError> {
+    ) -> Result<Option<HintExpiryPass>, StorageError> {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
-        let hints = hints::next_of_pass(self.engine.as_ref(), &mut pass, limit)?;
+        let hints = hints::next_hints_in_pass(self.engine.as_ref(), &mut pass, limit)?;
         let is_last = hints.len() < limit;
         removal.finish(|concurrent| {
             let (mut batch, mut removed) = (Batch::default(), Vec::new());
             for (target, hint) in hints {
                 let is_retained = hint.missed >= before && !pass.has_departed(target);
                 if is_retained || concurrent.has_hint(hint.key().hash64()) {
-                    pass.keep(target, hint.missed);
+                    pass.record_retained(target, hint.missed);
                     continue;
                 }
-                let mut name = Vec::new();
-                hints::put_key(&mut name, target, hint.key());
-                batch.delete(Family::Hints, &name);
+                let mut hint_key = Vec::new();
+                hints::put_key(&mut hint_key, target, hint.key());
+                batch.delete(Family::Hints, &hint_key);
                 batch.mark_for_repair(hint.key().slot(), hint.missed);
                 removed.push((target, hint));
             }
             self.write_removal(&mut batch)?;
-            self.hints.note_removed(&removed, true);
+            self.hints.record_removed(&removed, true);
             Ok::<_, StorageError>(())
         })?;
         if is_last {
-            self.hints.note_oldest(pass.oldest());
+            self.hints.record_oldest(pass.oldest());
         }
         Ok((!is_last).then_some(pass))
     }
@@ -143,10 +143,10 @@ impl Store {
     pub fn mark_slots(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let mut batch = Batch::default();
-        marks.iter().for_each(|(slot, clock)| batch.mark_for_repair(*slot, *clock));
+        marks.iter().for_each(|(slot, hlc)| batch.mark_for_repair(*slot, *hlc));
         let _hint_guard = self.hints.commit_guard();
         self.write_removal(&mut batch)?;
-        self.hints.note_marked(batch.repair_marks());
+        self.hints.record_repair_marks(batch.repair_marks());
         Ok(())
     }
 
@@ -157,9 +157,9 @@ impl Store {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
         let mut found = Vec::new();
-        for (slot, clock) in marks {
-            let value = self.engine.get(Family::Meta, hints::mark_name(*slot).as_bytes())?;
-            if value.as_deref() == Some(&clock.0.to_be_bytes()[..]) {
+        for (slot, hlc) in marks {
+            let value = self.engine.get(Family::Meta, hints::repair_mark_name(*slot).as_bytes())?;
+            if value.as_deref() == Some(&hlc.0.to_be_bytes()[..]) {
                 found.push(*slot);
             }
         }
@@ -168,7 +168,7 @@ impl Store {
             let current = self.incomplete.all();
             let mut incomplete = SlotSet::clone(&current);
             for slot in found.into_iter().filter(|slot| !concurrent.has_mark(*slot)) {
-                batch.delete(Family::Meta, hints::mark_name(slot).as_bytes());
+                batch.delete(Family::Meta, hints::repair_mark_name(slot).as_bytes());
                 incomplete.remove(slot);
             }
             if incomplete == *current {
@@ -176,7 +176,7 @@ impl Store {
             }
             incomplete::put(&incomplete, &mut batch);
             self.write_removal(&mut batch)?;
-            self.incomplete.store(incomplete);
+            self.incomplete.install(incomplete);
             Ok(())
         })
     }
@@ -192,15 +192,15 @@ impl Store {
             delete_rows(self.engine.as_ref(), key, batch, |row| record.covers(row)).map(|_| ())
         };
         let removed = self.remove_rows(key, HANDOFF_ATTEMPTS_MAX, find, |batch| {
-            let marking = self.tree.begin(batch);
+            let pending_marks = self.tree.begin(batch);
             self.write_removal(batch)?;
-            let _in_flight = marking.written();
+            let _in_flight = pending_marks.confirm_written();
             self.key_counts
                 .apply(&[(key.slot(), key.db, ExpiryTransition::UNKNOWN)], &self.flush_versions.all());
             Ok(())
         })?;
         if removed == Some(true) {
-            self.hints.note_handed_off();
+            self.hints.record_handed_off();
         }
         Ok(removed == Some(true))
     }
@@ -251,7 +251,7 @@ impl Store {
         if batch.is_empty() {
             return Ok(());
         }
-        self.engine.write(batch.encoded(), false).map_err(|error| self.fail(&error))
+        self.engine.write(batch.encoded(), false).map_err(|error| self.handle_write_error(&error))
     }
 }
 
@@ -267,15 +267,15 @@ pub(super) fn delete_rows(
     put_key(&mut start, key);
     let mut rows = 0;
     engine.walk_key(&start, Tier::Disk, &mut |row_key, value| {
-        let parts = decode_row_key(row_key)?;
-        let row = row_of(key, &parts, &decode_row_value(value)?);
-        if parts.key_bytes == start.len() && should_delete(&row) {
+        let decoded_key = decode_row_key(row_key)?;
+        let row = assemble_row(key, &decoded_key, &decode_row_value(value)?);
+        if decoded_key.key_bytes == start.len() && should_delete(&row) {
             rows += 1;
             batch.delete(Family::Rows, row_key);
             if let Some(at) = row.due_at() {
-                let mut entry = Vec::new();
-                put_expiry_key(&mut entry, at, &row);
-                batch.delete(Family::Expiry, &entry);
+                let mut index_key = Vec::new();
+                put_expiry_key(&mut index_key, at, &row);
+                batch.delete(Family::Expiry, &index_key);
             }
         }
         Ok(Advance::Next)

@@ -12,7 +12,7 @@ use crate::engine::Tier;
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::read::Strings;
-use crate::read::large::{Choice, LargeKeyReader};
+use crate::read::large::{ElementAction, LargeKeyReader};
 use crate::record::Record;
 use crate::scan::{self, Detail, ScanSpec};
 use crate::tree::PrefixRange;
@@ -33,23 +33,29 @@ impl Store {
     /// Loads the collection `key` into the row cache, unless it does not fit or another load is in progress.
     /// May take seconds.
     pub fn warm(&self, key: KeyRef<'_>) -> Result<(), StorageError> {
-        self.loading.try_lock().map_or(Ok(()), |loading| self.load_if_it_fits(key, &loading).map(drop))
+        self.load_lock
+            .try_lock()
+            .map_or(Ok(()), |load_guard| self.load_if_it_fits(key, &load_guard).map(drop))
     }
 
     /// Whether all of `key` fits in the row cache's memory budget. May load the key to find out, which can
     /// take seconds.
     pub fn fits_memory(&self, key: KeyRef<'_>) -> Result<bool, StorageError> {
         Ok(self.read_unless_large(key, false)?.is_some()
-            || self.load_if_it_fits(key, &self.loading.lock())?)
+            || self.load_if_it_fits(key, &self.load_lock.lock())?)
     }
 
-    fn load_if_it_fits(&self, key: KeyRef<'_>, loading: &MutexGuard<'_, ()>) -> Result<bool, StorageError> {
-        let too_large = self.large_keys.lock().get(&key.hash64()).copied().flatten();
+    fn load_if_it_fits(
+        &self,
+        key: KeyRef<'_>,
+        load_guard: &MutexGuard<'_, ()>,
+    ) -> Result<bool, StorageError> {
+        let oversized_base = self.large_keys.lock().get(&key.hash64()).copied().flatten();
         // If the key was deleted since, this is a different collection.
-        if too_large.is_some() && too_large == Some(self.open_large(key)?.base()) {
+        if oversized_base.is_some() && oversized_base == Some(self.open_large(key)?.base()) {
             return Ok(false);
         }
-        Ok(self.load(key, loading, self.cache.loaded_bytes_max())?.is_some())
+        Ok(self.load(key, load_guard, self.cache.loaded_bytes_max())?.is_some())
     }
 
     /// Loads a large collection; `None` if it exceeds `bytes_max`. Only one load runs at a time, to limit
@@ -57,7 +63,7 @@ impl Store {
     pub(super) fn load(
         &self,
         key: KeyRef<'_>,
-        _loading: &MutexGuard<'_, ()>,
+        _load_guard: &MutexGuard<'_, ()>,
         bytes_max: usize,
     ) -> Result<Option<Record>, StorageError> {
         if let Lookup::Hit(_) = self.cache.get(key) {
@@ -73,29 +79,29 @@ impl Store {
         let record = self.cache.end_loading(key, record);
         // If the entry is evicted, the collection may be small by the next read.
         self.large_keys.lock().remove(&key.hash64());
-        Ok(Some(self.visible(key, record)))
+        Ok(Some(self.apply_visibility(key, record)))
     }
 
     fn read_up_to(&self, key: KeyRef<'_>, bytes_max: usize) -> Result<Option<Record>, StorageError> {
-        let (large, mut bytes) = (self.open_large(key)?, 0);
-        let assembler = large.scan(Strings::All, ElementId::FIRST, |_, _, content| {
+        let (reader, mut bytes) = (self.open_large(key)?, 0);
+        let assembler = reader.scan(Strings::All, ElementId::FIRST, |_, _, content| {
             bytes += row_bytes(content);
-            if bytes > bytes_max { Choice::Stop } else { Choice::Keep }
+            if bytes > bytes_max { ElementAction::Stop } else { ElementAction::Keep }
         })?;
         self.incomplete.check(iter::once(key.slot()))?;
         if bytes > bytes_max {
-            self.note_large(key, Some(large.base()));
+            self.record_large_key(key, Some(reader.base()));
             return Ok(None);
         }
         Ok(Some(assembler.into_record()))
     }
 
-    pub(super) fn note_large(&self, key: KeyRef<'_>, too_large: Option<Version>) {
-        let mut large = self.large_keys.lock();
-        if large.len() >= LARGE_KEYS_MAX {
-            large.clear();
+    pub(super) fn record_large_key(&self, key: KeyRef<'_>, oversized_base: Option<Version>) {
+        let mut large_keys = self.large_keys.lock();
+        if large_keys.len() >= LARGE_KEYS_MAX {
+            large_keys.clear();
         }
-        large.insert(key.hash64(), too_large);
+        large_keys.insert(key.hash64(), oversized_base);
     }
 
     pub(super) fn open_large(&self, key: KeyRef<'_>) -> Result<LargeKeyReader<'_>, StorageError> {
@@ -104,7 +110,11 @@ impl Store {
 
     /// The database and name of the key in `range` whose [`hash64`](KeyRef::hash64) is `hash`, if it has
     /// rows. May block on disk I/O.
-    pub fn name_of(&self, range: PrefixRange, hash: u64) -> Result<Option<(u8, Vec<u8>)>, StorageError> {
+    pub fn find_key_by_hash(
+        &self,
+        range: PrefixRange,
+        hash: u64,
+    ) -> Result<Option<(u8, Vec<u8>)>, StorageError> {
         let name = RefCell::new(None);
         let capture_match = |db, key: &[u8]| {
             if KeyRef::new(db, key).hash64() == hash {
@@ -113,17 +123,17 @@ impl Store {
             false
         };
         let range = ScanSpec { db: None, from: range.from, end: range.end, detail: Detail::Versions };
-        scan::each_key(self.engine.as_ref(), range, &capture_match, &mut |_| name.borrow().is_none())?;
+        scan::for_each_key(self.engine.as_ref(), range, &capture_match, &mut |_| name.borrow().is_none())?;
         Ok(name.into_inner())
     }
 
     /// The bucket digests of the elements of `key`, from which another replica can tell which differ. Reads
     /// all elements, in bounded memory.
     pub fn bucket_digests(&self, key: KeyRef<'_>) -> Result<BucketDigests, StorageError> {
-        let (_replacing, mut bucket_digests) = (self.replacing.read(), BucketDigestsBuilder::new());
+        let (_salvage_guard, mut bucket_digests) = (self.salvage_lock.read(), BucketDigestsBuilder::new());
         self.open_large(key)?.scan(Strings::None, ElementId::FIRST, |id, version, content| {
             bucket_digests.add_row(id, version, content.is_some());
-            Choice::Skip
+            ElementAction::Skip
         })?;
         Ok(bucket_digests.finish())
     }
@@ -138,22 +148,22 @@ impl Store {
         from: ElementId,
         bytes_max: usize,
     ) -> Result<ElementsPage, StorageError> {
-        let (_replacing, mut bytes, mut next) = (self.replacing.read(), 0, None);
-        let large = self.open_large(key)?;
-        let assembler = large.scan(Strings::All, from, |id, _, content| {
+        let (_salvage_guard, mut bytes, mut next) = (self.salvage_lock.read(), 0, None);
+        let reader = self.open_large(key)?;
+        let assembler = reader.scan(Strings::All, from, |id, _, content| {
             if !diff.covers(id) {
-                return Choice::Skip;
+                return ElementAction::Skip;
             }
             if bytes > bytes_max && !id.is_string_element() {
                 next = Some(id);
-                return Choice::Stop;
+                return ElementAction::Stop;
             }
             bytes += row_bytes(content);
-            Choice::Keep
+            ElementAction::Keep
         })?;
         // Do not send a dead key. One page cannot tell whether the whole key is dead, so check its summary.
         let (record, hidden) = (assembler.into_record(), self.gc_watermarks.for_slot(key.slot()).hidden);
-        if record.is_dead_at(hidden) && large.summary(|_, _| false)?.into_record().is_dead_at(hidden) {
+        if record.is_dead_at(hidden) && reader.summary(|_, _| false)?.into_record().is_dead_at(hidden) {
             return Ok(ElementsPage { record: record.apply_gc_watermark(hidden), next: None });
         }
         Ok(ElementsPage { record: self.apply_flush_version(key.db, record), next })

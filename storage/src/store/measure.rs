@@ -86,16 +86,17 @@ impl Store {
         let visibility = self.visibility();
         let range = ScanSpec { db: None, from: run.from, end: run.end, detail: Detail::Digest(&visibility) };
         let (mut scanned, mut deleted) = (0, Vec::new());
-        page.next = scan::each_key(self.engine.as_ref(), range, &|_, _| true, &mut |key_info| {
-            scanned = key_info.keys;
-            let Some((db, key, record)) = key_info.entry else { return true };
+        page.next = scan::for_each_key(self.engine.as_ref(), range, &|_, _| true, &mut |scanned_key| {
+            scanned = scanned_key.keys_scanned;
+            let Some((db, key, record)) = scanned_key.entry else { return true };
             let record = visibility
-                .apply_gc_watermark(key_info.slot, record)
+                .apply_gc_watermark(scanned_key.slot, record)
                 .without_flushed_elements(visibility.flush_version(db));
             let effective_expiry = record.effective_expiry(visibility.flush_version(db));
             if effective_expiry.is_live_at(request.now) {
-                let bytes = (KEY_OVERHEAD_BYTES + key.len() + record.bytes() + key_info.omitted_bytes) as u64;
-                let is_selected = request.selected.contains(key_info.slot);
+                let bytes =
+                    (KEY_OVERHEAD_BYTES + key.len() + record.bytes() + scanned_key.omitted_bytes) as u64;
+                let is_selected = request.selected.contains(scanned_key.slot);
                 page.bytes += bytes;
                 page.persistent_bytes += if effective_expiry.expires_at().is_none() { bytes } else { 0 };
                 page.selected_bytes += if is_selected { bytes } else { 0 };
@@ -114,13 +115,16 @@ impl Store {
                         reads,
                     });
                 }
-            } else if key_info.elements > 0 && record.elements().is_none() && record.base() != Version::ZERO {
+            } else if scanned_key.elements > 0
+                && record.elements().is_none()
+                && record.base() != Version::ZERO
+            {
                 deleted.push((db, key.to_vec(), record.base()));
             }
             scanned < keys_max
         })?;
         for (db, key, base) in deleted {
-            self.remove_elements_until(KeyRef::new(db, &key), base)?;
+            self.remove_superseded_elements(KeyRef::new(db, &key), base)?;
         }
         Ok(scanned)
     }

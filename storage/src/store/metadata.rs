@@ -19,7 +19,7 @@ const META_USER_PREFIX: &str = "user.";
 const META_USER_END: &str = "user/";
 
 /// The name of the record that is written to probe for free space.
-const PROBE: &str = "room";
+const PROBE_NAME: &str = "room";
 
 /// How far the clock mark is set ahead of the row that raises it. Commits therefore need to persist it only
 /// once in this interval.
@@ -89,7 +89,7 @@ impl Store {
     /// that no commit waits for the sync, either on a lock of the caller's or inside the engine.
     pub(super) fn write_meta(&self, batch: &mut Batch) -> Result<(), StorageError> {
         self.check_poison()?;
-        self.engine.write(batch.encoded(), false).map_err(|error| self.fail(&error))
+        self.engine.write(batch.encoded(), false).map_err(|error| self.handle_write_error(&error))
     }
 
     /// Resumes writes once space is available, and writes the pending metadata records. An error means that
@@ -99,7 +99,7 @@ impl Store {
         self.write_rejected_rows()?;
         let mut pending = self.pending_meta.lock();
         // Write at least one record, as a probe.
-        pending.entry(PROBE.into()).or_default();
+        pending.entry(PROBE_NAME.into()).or_default();
         self.write_user_meta(&pending)?;
         pending.clear();
         Ok(())

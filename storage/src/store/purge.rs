@@ -55,7 +55,7 @@ impl Store {
         };
         self.tree.make_stale(&newly_hidden, batch, |batch| {
             self.write_meta(batch)?;
-            self.gc_watermarks.store(merged);
+            self.gc_watermarks.install(merged);
             Ok(())
         })
     }
@@ -84,24 +84,28 @@ impl Store {
     pub fn purge(&self, slot: Slot, from: Option<u64>, keys_max: usize) -> Result<PurgeStep, StorageError> {
         self.check_poison()?;
         let watermark = self.gc_watermarks.for_slot(slot).purged;
-        let whole = PrefixRange::of_slot(slot);
-        let from = from.map_or(whole.from, |from| from.max(whole.from));
-        if watermark == Hlc::ZERO || from >= whole.end {
+        let slot_range = PrefixRange::of_slot(slot);
+        let from = from.map_or(slot_range.from, |from| from.max(slot_range.from));
+        if watermark == Hlc::ZERO || from >= slot_range.end {
             return Ok(PurgeStep::default());
         }
         let visibility = self.visibility();
-        let range =
-            ScanSpec { db: None, from, end: whole.end, detail: Detail::Tombstone(&visibility, watermark) };
+        let range = ScanSpec {
+            db: None,
+            from,
+            end: slot_range.end,
+            detail: Detail::Tombstone(&visibility, watermark),
+        };
         let mut step = PurgeStep::default();
         let mut candidates: Vec<(u8, Vec<u8>)> = Vec::new();
-        step.next = scan::each_key(self.engine.as_ref(), range, &|_, _| true, &mut |key_info| {
-            step.scanned = key_info.keys;
-            if let Some((db, key, record)) = key_info.entry
-                && has_purgeable(&record, (key_info.sibling_cells, key_info.elements), watermark)
+        step.next = scan::for_each_key(self.engine.as_ref(), range, &|_, _| true, &mut |scanned_key| {
+            step.scanned = scanned_key.keys_scanned;
+            if let Some((db, key, record)) = scanned_key.entry
+                && has_purgeable(&record, (scanned_key.sibling_cells, scanned_key.elements), watermark)
             {
                 candidates.push((db, key.to_vec()));
             }
-            key_info.keys < keys_max
+            scanned_key.keys_scanned < keys_max
         })?;
         self.purge_keys(&candidates, watermark, &mut step)?;
         Ok(step)
@@ -164,7 +168,11 @@ impl Store {
 
     /// Removes one batch of the elements of `key` that its register, of version `base`, supersedes. Needs no
     /// GC watermark, because the register stays.
-    pub(super) fn remove_elements_until(&self, key: KeyRef<'_>, base: Version) -> Result<(), StorageError> {
+    pub(super) fn remove_superseded_elements(
+        &self,
+        key: KeyRef<'_>,
+        base: Version,
+    ) -> Result<(), StorageError> {
         let mut budget = 0..BATCH_ROWS_MAX;
         let should_delete = |row: &Row<'_>| {
             matches!(row.cell, Cell::Element { .. }) && row.version <= base && budget.next().is_some()
@@ -183,14 +191,15 @@ impl Store {
     ) -> Result<Purgeable, StorageError> {
         let engine = self.engine.as_ref();
         let record = LargeKeyReader::open(engine, key, Version::ZERO)?.summary(|_, _| false)?.into_record();
-        let (mut deleted, mut last) = (0, None);
+        let (mut deleted, mut last_deleted) = (0, None);
         let rows = delete_rows(engine, key, batch, |row| {
             // Remove an element's older rows together with its tombstone, or the element would be
             // resurrected.
-            let is_older = matches!(row.cell, Cell::Element { .. }) && last == Some(row.cell);
+            let is_older = matches!(row.cell, Cell::Element { .. }) && last_deleted == Some(row.cell);
             let should_delete = is_older
                 || deleted < BATCH_ROWS_MAX && row.version.hlc <= watermark && is_superseded(row, &record);
-            (deleted, last) = (deleted + usize::from(should_delete), should_delete.then_some(row.cell));
+            (deleted, last_deleted) =
+                (deleted + usize::from(should_delete), should_delete.then_some(row.cell));
             should_delete
         })?;
         let has_more = deleted >= BATCH_ROWS_MAX;

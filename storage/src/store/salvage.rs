@@ -48,7 +48,7 @@ impl Store {
                 .filter_map(|gap| SlotRun::overlapping(*gap))
                 .for_each(|run| lost.union_with(&SlotSet::of(&[run])));
             let incomplete = if has_replicas { lost.clone() } else { SlotSet::default() };
-            let _exclusive = self.replacing.write();
+            let _exclusive = self.salvage_lock.write();
             // Superseded rows may reappear.
             self.invalidate_key_counts();
             self.write_incomplete(&incomplete, &SlotSet::all(), replace)
@@ -80,17 +80,17 @@ impl Store {
         let mut batch = Batch::default();
         incomplete::put(&incomplete, &mut batch);
         for slot in slots.iter() {
-            let current = self.engine.get(Family::Meta, hints::mark_name(slot).as_bytes())?;
-            let clock = self.clock_mark();
+            let current = self.engine.get(Family::Meta, hints::repair_mark_name(slot).as_bytes())?;
+            let hlc = self.clock_mark();
             // An anti-entropy session in progress clears the repair mark if it is unchanged. Give it a new
             // value, so that another session is required.
-            let is_unchanged = current.as_deref() == Some(&clock.0.to_be_bytes()[..]);
-            batch.mark_for_repair(slot, if is_unchanged { Hlc(clock.0 + 1) } else { clock });
+            let is_unchanged = current.as_deref() == Some(&hlc.0.to_be_bytes()[..]);
+            batch.mark_for_repair(slot, if is_unchanged { Hlc(hlc.0 + 1) } else { hlc });
         }
         self.tree.make_stale(&stale.iter().collect::<Vec<_>>(), batch, |batch| {
             // Must happen before any row disappears.
-            self.incomplete.store(incomplete);
-            write(batch).inspect_err(|_| self.incomplete.store(SlotSet::clone(&current)))
+            self.incomplete.install(incomplete);
+            write(batch).inspect_err(|_| self.incomplete.install(SlotSet::clone(&current)))
         })
     }
 
@@ -102,16 +102,16 @@ impl Store {
         }
         let found = match key.projection {
             Projection::Elements(ids) => Some(self.open_large(key)?.projection(ids)?),
-            _ => read::newest(
+            _ => read::read_key(
                 self.engine.as_ref(),
                 key,
                 Tier::Disk,
                 Strings::All,
                 self.large_elements,
-                &self.assembling,
+                &self.assembly_lock,
             )?,
         };
-        Ok(found.map(RecordAssembler::into_record).map(|record| self.visible(key, record)))
+        Ok(found.map(RecordAssembler::into_record).map(|record| self.apply_visibility(key, record)))
     }
 }
 

@@ -25,7 +25,7 @@ use super::Store;
 use super::hints::PASS_ATTEMPTS_MAX;
 use crate::batch::Batch;
 use crate::elements::{ElementId, Elements};
-use crate::encode::{decode_row_key, decode_row_value, put_key, row_of};
+use crate::encode::{assemble_row, decode_row_key, decode_row_value, put_key};
 use crate::engine::{Advance, Tier};
 use crate::error::StorageError;
 use crate::expiry::{self, DueEntry};
@@ -72,7 +72,7 @@ impl Store {
     /// still see an unswept value.
     pub fn sweep(&self, pass: SweepPass, now: UnixMillis, limit: usize) -> Result<SweepStep, StorageError> {
         self.check_poison()?;
-        let (due, after) = expiry::due(self.engine.as_ref(), pass.after, now, limit)?;
+        let (due, after) = expiry::due_entries(self.engine.as_ref(), pass.after, now, limit)?;
         let mut step = SweepStep {
             due: due.len(),
             oldest: due.first().map(|due| due.expiry),
@@ -88,7 +88,7 @@ impl Store {
         let flush_versions = self.flush_versions.all();
         let swept = self.sweep_acquired(&acquired, now, &flush_versions);
         let results = swept.as_deref().unwrap_or_default().iter().copied().chain(std::iter::repeat(None));
-        let mut changes = Vec::new();
+        let mut transitions = Vec::new();
         for (due, result) in acquired.into_iter().zip(results) {
             if swept.is_err() {
                 // The engine's state is now unknown.
@@ -97,32 +97,33 @@ impl Store {
                 continue;
             }
             let is_newest = self.end_sweeping(due);
-            let Some(Swept { freed, has_elements, change }) = result else { continue };
+            let Some(SweptRow { freed, has_elements, transition }) = result else { continue };
             step.swept += 1;
             step.bytes_freed += freed;
             if is_newest {
-                changes.push((KeyRef::new(due.db, &due.key).slot(), due.db, change));
+                transitions.push((KeyRef::new(due.db, &due.key).slot(), due.db, transition));
             }
             if has_elements {
                 step.expired.push((due.db, due.key.clone()));
             }
         }
-        self.key_counts.apply(&changes, &flush_versions);
+        self.key_counts.apply(&transitions, &flush_versions);
         swept.map(|_| step)
     }
 
     /// Returns those of `collections` that still exist, and deletes the index entries of the others.
     fn filter_existing(&self, collections: Vec<DueEntry>) -> Result<Vec<(u8, Vec<u8>)>, StorageError> {
         let (mut expired, mut batch) = (Vec::new(), Batch::default());
-        for due in collections {
-            let record = self.read(KeyRef::new(due.db, &due.key).with_projection(Projection::NO_ELEMENTS))?;
-            let is_due = |elements: &Elements| elements.version_of(ElementId::EXPIRY) == Some(due.version);
+        for entry in collections {
+            let record =
+                self.read(KeyRef::new(entry.db, &entry.key).with_projection(Projection::NO_ELEMENTS))?;
+            let is_due = |elements: &Elements| elements.version_of(ElementId::EXPIRY) == Some(entry.version);
             if record.elements().is_some_and(is_due) && record.is_live(UnixMillis(0)) {
-                expired.push((due.db, due.key));
+                expired.push((entry.db, entry.key));
             } else {
-                let mut entry = Vec::new();
-                expiry::put_index_key(&mut entry, &due);
-                batch.delete(Family::Expiry, &entry);
+                let mut index_key = Vec::new();
+                expiry::put_index_key(&mut index_key, &entry);
+                batch.delete(Family::Expiry, &index_key);
             }
         }
         if !batch.is_empty() {
@@ -153,10 +154,10 @@ impl Store {
 
     /// Ends the sweep of `due` in the cache. Returns whether its row was the newest, as far as the cache
     /// knows.
-    fn end_sweeping(&self, due: &DueEntry) -> bool {
-        let key = KeyRef::new(due.db, &due.key);
-        if due.cell == Cell::Register {
-            let (cell, version, expiry) = (due.cell, due.version, Some(due.expiry));
+    fn end_sweeping(&self, entry: &DueEntry) -> bool {
+        let key = KeyRef::new(entry.db, &entry.key);
+        if entry.cell == Cell::Register {
+            let (cell, version, expiry) = (entry.cell, entry.version, Some(entry.expiry));
             return self
                 .cache
                 .sweep(key.hash64(), &Row { key, cell, version, expiry, body: Body::Tombstone });
@@ -171,15 +172,15 @@ impl Store {
         acquired: &[&DueEntry],
         now: UnixMillis,
         flush_versions: &[Version],
-    ) -> Result<Vec<Option<Swept>>, StorageError> {
+    ) -> Result<Vec<Option<SweptRow>>, StorageError> {
         let (mut batch, mut swept) = (Batch::default(), Vec::with_capacity(acquired.len()));
-        for due in acquired {
+        for entry in acquired {
             // Delete the entry first, because sweeping the row may add its next entry.
-            let mut entry = Vec::new();
-            expiry::put_index_key(&mut entry, due);
-            batch.delete(Family::Expiry, &entry);
-            let flush_version = flush_version::for_db(flush_versions, due.db);
-            swept.push(self.sweep_row(due, now, flush_version, &mut batch)?);
+            let mut index_key = Vec::new();
+            expiry::put_index_key(&mut index_key, entry);
+            batch.delete(Family::Expiry, &index_key);
+            let flush_version = flush_version::for_db(flush_versions, entry.db);
+            swept.push(self.sweep_row(entry, now, flush_version, &mut batch)?);
         }
         if !batch.is_empty() {
             self.write_removal(&mut batch)?;
@@ -191,53 +192,53 @@ impl Store {
     /// unswept value that has expired at `now`.
     fn sweep_row(
         &self,
-        due: &DueEntry,
+        entry: &DueEntry,
         now: UnixMillis,
         flush_version: Version,
         batch: &mut Batch,
-    ) -> Result<Option<Swept>, StorageError> {
-        let key = KeyRef::new(due.db, &due.key);
+    ) -> Result<Option<SweptRow>, StorageError> {
+        let key = KeyRef::new(entry.db, &entry.key);
         let mut start = Vec::new();
         put_key(&mut start, key);
         let (mut swept, mut has_siblings, mut has_elements) = (None, false, false);
         // Whether the key's expiry was changed after this row.
         let mut is_expiry_changed = false;
         self.engine.walk_key(&start, Tier::Disk, &mut |row_key, row_value| {
-            let parts = decode_row_key(row_key)?;
-            has_siblings |= matches!(parts.cell, Cell::Siblings { .. });
+            let decoded_key = decode_row_key(row_key)?;
+            has_siblings |= matches!(decoded_key.cell, Cell::Siblings { .. });
             let is_string_element =
-                matches!(parts.cell, Cell::Element { id: group } if group.is_string_element());
-            has_elements |= is_string_element && parts.version > due.version;
-            is_expiry_changed |=
-                parts.cell == Cell::Element { id: ElementId::EXPIRY } && parts.version > due.version;
-            if parts.cell != due.cell {
+                matches!(decoded_key.cell, Cell::Element { id } if id.is_string_element());
+            has_elements |= is_string_element && decoded_key.version > entry.version;
+            is_expiry_changed |= decoded_key.cell == Cell::Element { id: ElementId::EXPIRY }
+                && decoded_key.version > entry.version;
+            if decoded_key.cell != entry.cell {
                 return Ok(Advance::NextCell);
             }
-            if parts.part.is_some() {
-                if parts.version == due.version {
+            if decoded_key.part.is_some() {
+                if decoded_key.version == entry.version {
                     batch.delete(Family::Rows, row_key);
                 }
                 return Ok(Advance::Next);
             }
             let value = decode_row_value(row_value)?;
-            let row = row_of(key, &parts, &value);
-            if row.version != due.version || is_expiry_changed {
+            let row = assemble_row(key, &decoded_key, &value);
+            if row.version != entry.version || is_expiry_changed {
                 return Ok(Advance::Stop);
             }
             let freed = match row.body {
                 Body::Value(bytes) | Body::ValueWithEncoding(_, bytes) => {
-                    batch.sweep(&Row { body: Body::Tombstone, ..row });
+                    batch.put_swept(&Row { body: Body::Tombstone, ..row });
                     Some((bytes.len() + value.parts_bytes) as u64)
                 }
                 Body::Siblings { base, set } => sweep_siblings(&row, base, set, now, batch)?,
                 Body::Tombstone | Body::Counter { .. } => None,
             };
             let before = (!has_siblings).then(|| EffectiveExpiry::from_row(&row, flush_version));
-            let change = before.map_or(ExpiryTransition::UNKNOWN, |_| ExpiryTransition {
+            let transition = before.map_or(ExpiryTransition::UNKNOWN, |_| ExpiryTransition {
                 before,
                 after: EffectiveExpiry::ABSENT,
             });
-            swept = freed.map(|freed| Swept { freed, change, has_elements });
+            swept = freed.map(|freed| SweptRow { freed, transition, has_elements });
             // The row's parts follow.
             Ok(if value.parts_bytes > 0 { Advance::NextCell } else { Advance::Stop })
         })?;
@@ -247,13 +248,13 @@ impl Store {
 
 /// The result of sweeping a row.
 #[derive(Clone, Copy, Debug)]
-struct Swept {
+struct SweptRow {
     /// Number of bytes freed.
     freed: u64,
     /// Whether the row was a string that also has elements.
     has_elements: bool,
     /// The change in the key's effective expiry, if this is its newest row.
-    change: ExpiryTransition,
+    transition: ExpiryTransition,
 }
 
 /// Adds the sibling row `row` to `batch`, without the values that have expired at `now`.
@@ -269,6 +270,6 @@ fn sweep_siblings(
     let Some(freed) = set.sweep(now) else { return Ok(None) };
     let mut encoded = Vec::new();
     set.encode(&mut encoded);
-    batch.sweep(&Row { body: Body::Siblings { base, set: &encoded }, ..*row });
+    batch.put_swept(&Row { body: Body::Siblings { base, set: &encoded }, ..*row });
     Ok(Some(freed as u64))
 }

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::*;
-use crate::hints::{ExpiryPass, Hint};
+use crate::hints::{Hint, HintExpiryPass};
 use crate::key::Slot;
 use crate::purge::GcWatermark;
 use crate::row::{Body, Cell, Row};
@@ -54,7 +54,7 @@ fn failed_sync_poisons_the_store() {
 }
 
 #[test]
-fn failed_fsync_of_a_commit_poisons_under_always() {
+fn failed_fsync_of_a_commit_poisons_the_store() {
     let disk = MemoryDisk::new();
     let options = StoreOptions { fsync: FsyncPolicy::Always, ..StoreOptions::new("") };
     let store = Store::open_memory(&disk, &options).unwrap();
@@ -143,7 +143,9 @@ fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
         ("drop hints", |store, _, _| {
             store.drop_hints(7, &[Hint { db: 0, key: b"a".into(), missed: Hlc(1), sequence: 1 }]).unwrap();
         }),
-        ("expire hints", |store, _, _| drop(store.expire_hints(ExpiryPass::default(), Hlc(9), 9).unwrap())),
+        ("expire hints", |store, _, _| {
+            drop(store.expire_hints(HintExpiryPass::default(), Hlc(9), 9).unwrap());
+        }),
         ("clear marks", |store, slot, _| store.clear_marks(&[(slot, Hlc(1))]).unwrap()),
         ("delete fallback rows", |store, _, _| {
             store.delete_fallback_rows(KeyRef::new(0, b"b"), &Record::ABSENT).unwrap();
@@ -170,15 +172,15 @@ fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
         store.raise_gc_watermarks(&[(slot, watermark)]).unwrap();
 
         disk.set_hanging(true);
-        let worker = thread::spawn({
+        let operation_thread = thread::spawn({
             let store = Arc::clone(&store);
             move || operation(&store, slot, watermark)
         });
-        while disk.waiting() == 0 {
-            assert!(!worker.is_finished(), "{name}: finished without disk I/O");
+        while disk.blocked_callers() == 0 {
+            assert!(!operation_thread.is_finished(), "{name}: finished without disk I/O");
             thread::yield_now();
         }
-        let (done, is_done) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         thread::spawn({
             let store = Arc::clone(&store);
             move || {
@@ -186,13 +188,13 @@ fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
                 let mut batch = store.batch();
                 batch.push(&row(b"a", 1 << 40, Body::Value(b"v")));
                 store.hint(&mut batch, 7, KeyRef::new(0, b"a"), Version { hlc: Hlc(1 << 40), node: 1 });
-                batch.drop_hint(KeyRef::new(0, b"a"), Version { hlc: Hlc(1 << 40), node: 1 });
-                done.send(store.commit(&mut batch)).unwrap();
+                batch.record_dropped_hint(KeyRef::new(0, b"a"), Version { hlc: Hlc(1 << 40), node: 1 });
+                sender.send(store.commit(&mut batch)).unwrap();
             }
         });
-        let result = is_done.recv_timeout(Duration::from_secs(20));
+        let result = receiver.recv_timeout(Duration::from_secs(20));
         disk.set_hanging(false);
-        worker.join().unwrap();
+        operation_thread.join().unwrap();
         assert_eq!(result, Ok(Ok(())), "{name}: blocked a commit");
         // Concurrently committed entries are not removed along with the earlier ones.
         assert_eq!(store.hints_page(7, None, 9).unwrap().len(), 1, "{name}");
@@ -263,7 +265,7 @@ fn flush_versions_are_durable_and_never_decrease() {
 }
 
 #[test]
-fn a_repair_of_a_long_name_is_committed_in_bounded_parts() {
+fn repair_rows_with_a_long_key_are_committed_in_bounded_batches() {
     let store = Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).unwrap();
     let name = vec![b'k'; 1 << 20];
     let key = KeyRef::new(0, &name);
@@ -272,7 +274,7 @@ fn a_repair_of_a_long_name_is_committed_in_bounded_parts() {
         Row { key, cell, ..row(b"", 1, Body::Value(b"\0v")) }
     });
     let mut batch = store.batch();
-    store.push_in_parts(&mut batch, rows).unwrap();
+    store.push_in_batches(&mut batch, rows).unwrap();
     assert_eq!(batch.len(), 70 - (crate::REPEATED_NAME_BYTES_MAX >> 20));
     store.commit(&mut batch).unwrap();
     assert_eq!(store.read(key).unwrap().elements().unwrap().len(crate::ElementKind::List), 70);

@@ -12,7 +12,7 @@ use crate::family::Family;
 use crate::key::{SLOTS, Slot};
 use crate::slots::SlotSet;
 use crate::tree::hashing;
-use crate::tree::leaves::{DEPTH_MAX, Head, Leaves, head_key, leaves_key};
+use crate::tree::leaves::{DEPTH_MAX, Leaves, Root, leaves_key, root_key};
 use crate::tree::marks::{SEGMENTS_PER_SLOT, SegmentMask, decode_mark, slot_and_bit};
 use crate::tree::{KeyStates, PrefixRange, RangeDigest, RecordPage, TreeStats, put_stale};
 use crate::visibility::Visibility;
@@ -26,12 +26,12 @@ const STEP_KEYS_MAX: u64 = 100_000;
 const ATTEMPTS_MAX: usize = 3;
 
 /// The result of one hashing step, before it is stored.
-struct Hashed {
+struct HashedSegments {
     /// The flush versions and GC watermarks used for hashing.
     visibility: Visibility,
     /// The new digests, and the deletion of the dirty marks.
     batch: Batch,
-    heads: Vec<(Slot, Head)>,
+    roots: Vec<(Slot, Root)>,
     /// Number of keys scanned.
     keys: u64,
 }
@@ -41,15 +41,15 @@ impl Store {
     /// Takes time proportional to the dirty data, plus the keys of any leaf that a range boundary cuts
     /// through.
     pub fn range_digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError> {
-        let _replacing = self.replacing.read();
-        let _exclusive = self.tree.hashing.lock();
+        let _salvage_guard = self.salvage_lock.read();
+        let _exclusive = self.tree.hashing_lock.lock();
         for _ in 0..ATTEMPTS_MAX {
             let dirty = self.dirty_segments(ranges);
             if dirty.is_empty() {
                 break;
             }
             for step in self.steps_of(dirty) {
-                self.hash(&step)?;
+                self.rehash(&step)?;
             }
         }
         ranges.iter().map(|range| self.digest_of(*range)).collect()
@@ -58,7 +58,7 @@ impl Store {
     /// The state of each key of `range`, in ring order. A page ends at a prefix boundary once `keys_max` keys
     /// were scanned. Always makes progress. May block on disk I/O.
     pub fn key_states(&self, range: PrefixRange, keys_max: usize) -> Result<KeyStates, StorageError> {
-        let _replacing = self.replacing.read();
+        let _salvage_guard = self.salvage_lock.read();
         hashing::states(self.engine.as_ref(), &self.visibility(), range, keys_max)
     }
 
@@ -71,7 +71,7 @@ impl Store {
         hashes: &[u64],
         bytes_max: usize,
     ) -> Result<RecordPage, StorageError> {
-        let _replacing = self.replacing.read();
+        let _salvage_guard = self.salvage_lock.read();
         hashing::records(self.engine.as_ref(), &self.visibility(), range, hashes, bytes_max)
     }
 
@@ -81,13 +81,13 @@ impl Store {
     pub fn refresh_tree(&self, segments: usize) -> Result<usize, StorageError> {
         let mut remaining = segments;
         while remaining > 0 {
-            let _replacing = self.replacing.read();
-            let _exclusive = self.tree.hashing.lock();
+            let _salvage_guard = self.salvage_lock.read();
+            let _exclusive = self.tree.hashing_lock.lock();
             let step = self.next_step(remaining.min(STEP_SEGMENTS_MAX));
             if step.is_empty() {
                 break;
             }
-            self.hash(&step)?;
+            self.rehash(&step)?;
             remaining = remaining.saturating_sub(segments_in(&step));
         }
         Ok(usize::try_from(self.tree.marks.count()).unwrap_or(usize::MAX))
@@ -145,7 +145,7 @@ impl Store {
 
     /// Estimated number of keys in the segments `mask` of `slot`.
     fn keys_in(&self, slot: Slot, mask: SegmentMask) -> u64 {
-        self.tree.head(slot).sum.keys * u64::from(mask.count_ones()) / u64::from(SEGMENTS_PER_SLOT)
+        self.tree.root(slot).digest.keys * u64::from(mask.count_ones()) / u64::from(SEGMENTS_PER_SLOT)
     }
 
     /// The next dirty segments around the ring, in whole slots, until `segments_max` or the key limit of a
@@ -177,26 +177,30 @@ impl Store {
     /// Hashes the dirty `segments`, which must be sorted by slot, and stores the digests. On failure, or if a
     /// flush version or GC watermark advances concurrently, nothing changes and all segments stay dirty. The
     /// caller must hold the hashing lock.
-    fn hash(&self, wanted: &[(Slot, SegmentMask)]) -> Result<(), StorageError> {
+    fn rehash(&self, segments: &[(Slot, SegmentMask)]) -> Result<(), StorageError> {
         self.check_poison()?;
-        let ended = self.tree.marks.take(wanted);
-        let result = self.hash_taken(wanted).and_then(|mut hashed| {
-            self.delete_marks(wanted, ended, &mut hashed.batch)?;
-            self.store_digests(wanted, hashed)
+        let ended_generation = self.tree.marks.take(segments);
+        let result = self.hash_segments(segments).and_then(|mut hashed| {
+            self.delete_marks(segments, ended_generation, &mut hashed.batch)?;
+            self.store_digests(segments, hashed)
         });
         if !matches!(result, Ok(true)) {
-            self.tree.marks.set(wanted.iter().copied());
+            self.tree.marks.set(segments.iter().copied());
         }
         result.map(|_| ())
     }
 
     /// Hashes segments that were taken from the dirty set.
-    fn hash_taken(&self, wanted: &[(Slot, SegmentMask)]) -> Result<Hashed, StorageError> {
-        let mut hashed =
-            Hashed { visibility: self.visibility(), batch: Batch::default(), heads: Vec::new(), keys: 0 };
-        for (slot, mask) in wanted {
+    fn hash_segments(&self, segments: &[(Slot, SegmentMask)]) -> Result<HashedSegments, StorageError> {
+        let mut hashed = HashedSegments {
+            visibility: self.visibility(),
+            batch: Batch::default(),
+            roots: Vec::new(),
+            keys: 0,
+        };
+        for (slot, mask) in segments {
             let leaves = self.hash_slot(*slot, *mask, &hashed.visibility, &mut hashed.keys)?;
-            hashed.heads.push((*slot, put_slot(&mut hashed.batch, *slot, &leaves)));
+            hashed.roots.push((*slot, put_slot(&mut hashed.batch, *slot, &leaves)));
         }
         Ok(hashed)
     }
@@ -205,23 +209,23 @@ impl Store {
     /// version or GC watermark has advanced.
     fn store_digests(
         &self,
-        wanted: &[(Slot, SegmentMask)],
-        mut hashed: Hashed,
+        segments: &[(Slot, SegmentMask)],
+        mut hashed: HashedSegments,
     ) -> Result<bool, StorageError> {
         let mut stale = self.tree.stale.lock();
         if !self.visibility().is_same_snapshot(&hashed.visibility) {
             return Ok(false);
         }
         let mut remaining_stale = stale.clone();
-        let whole = wanted.iter().filter(|(_, mask)| *mask == SegmentMask::MAX);
+        let whole = segments.iter().filter(|(_, mask)| *mask == SegmentMask::MAX);
         if whole.fold(false, |changed, (slot, _)| remaining_stale.remove(*slot) | changed) {
             put_stale(&remaining_stale, &mut hashed.batch);
         }
         self.check_poison()?;
-        self.engine.write(hashed.batch.encoded(), false).map_err(|error| self.fail(&error))?;
+        self.engine.write(hashed.batch.encoded(), false).map_err(|error| self.handle_write_error(&error))?;
         *stale = remaining_stale;
-        self.tree.set_heads(hashed.heads);
-        self.tree.note_hashed(segments_in(wanted) as u64, hashed.keys);
+        self.tree.set_roots(hashed.roots);
+        self.tree.record_hashed(segments_in(segments) as u64, hashed.keys);
         Ok(true)
     }
 
@@ -233,19 +237,19 @@ impl Store {
         keys: &mut u64,
     ) -> Result<Leaves, StorageError> {
         if mask != SegmentMask::MAX
-            && let Some(leaves) = self.hash_part(slot, mask, visibility, keys)?
+            && let Some(leaves) = self.rehash_leaves(slot, mask, visibility, keys)?
         {
             return Ok(leaves);
         }
         // Every prefix that has keys: at most 2^18 of them.
         let mut prefixes: Vec<(u32, RangeDigest)> = Vec::new();
         let whole = PrefixRange::of_slot(slot);
-        hashing::each_hash(self.engine.as_ref(), visibility, whole, |prefix, hash| {
+        hashing::for_each_hash(self.engine.as_ref(), visibility, whole, |prefix, hash| {
             let offset = offset_of(prefix);
-            let sum = RangeDigest { sum: hash, keys: 1 };
+            let digest = RangeDigest { sum: hash, keys: 1 };
             match prefixes.last_mut().filter(|last| last.0 == offset) {
-                Some(last) => last.1 += sum,
-                None => prefixes.push((offset, sum)),
+                Some(last) => last.1 += digest,
+                None => prefixes.push((offset, digest)),
             }
             *keys += 1;
         })?;
@@ -254,55 +258,60 @@ impl Store {
 
     /// Rehashes the leaves that `mask` overlaps. Returns `None` if the whole slot must be hashed: it has only
     /// one leaf, it needs more leaves, or its stored leaves are corrupt.
-    fn hash_part(
+    fn rehash_leaves(
         &self,
         slot: Slot,
         mask: SegmentMask,
         visibility: &Visibility,
         keys: &mut u64,
     ) -> Result<Option<Leaves>, StorageError> {
-        let head = self.tree.head(slot);
-        if head.depth == 0 {
+        let root = self.tree.root(slot);
+        if root.depth == 0 {
             return Ok(None);
         }
-        let mut leaves = match self.leaves(slot, head) {
+        let mut leaves = match self.leaves(slot, root) {
             Ok(leaves) => leaves,
             Err(StorageError::Corrupt { .. }) => return Ok(None),
             Err(error) => return Err(error),
         };
         for (from, end) in leaves.clear_overlapping(mask) {
-            hashing::each_hash(self.engine.as_ref(), visibility, part(slot, from, end), |prefix, hash| {
-                leaves.add(offset_of(prefix), RangeDigest { sum: hash, keys: 1 });
-                *keys += 1;
-            })?;
+            hashing::for_each_hash(
+                self.engine.as_ref(),
+                visibility,
+                subrange(slot, from, end),
+                |prefix, hash| {
+                    leaves.add(offset_of(prefix), RangeDigest { sum: hash, keys: 1 });
+                    *keys += 1;
+                },
+            )?;
         }
         leaves.shrink();
         Ok((!leaves.is_too_shallow()).then_some(leaves))
     }
 
-    fn leaves(&self, slot: Slot, head: Head) -> Result<Leaves, StorageError> {
-        let stored = if head.depth > 0 { self.engine.get(Family::Tree, &leaves_key(slot))? } else { None };
-        Leaves::decode(head, stored.as_deref())
+    fn leaves(&self, slot: Slot, root: Root) -> Result<Leaves, StorageError> {
+        let stored = if root.depth > 0 { self.engine.get(Family::Tree, &leaves_key(slot))? } else { None };
+        Leaves::decode(root, stored.as_deref())
     }
 
     /// Adds the deletion of the dirty marks of `segments`, up to `ended_generation`.
     fn delete_marks(
         &self,
-        wanted: &[(Slot, SegmentMask)],
-        ended: u64,
+        segments: &[(Slot, SegmentMask)],
+        ended_generation: u64,
         batch: &mut Batch,
     ) -> Result<(), StorageError> {
-        let (Some((first, _)), Some((last, _))) = (wanted.first(), wanted.last()) else { return Ok(()) };
+        let (Some((first, _)), Some((last, _))) = (segments.first(), segments.last()) else { return Ok(()) };
         let start = u32::from(*first) * SEGMENTS_PER_SLOT;
         let end = (u32::from(*last) + 1) * SEGMENTS_PER_SLOT;
         let (start, end) = (start.to_be_bytes(), end.to_be_bytes());
         self.engine.walk_range(Family::Dirty, &start, Some(&end), &mut |key, _| {
             let (segment, generation) = decode_mark(key)?;
             let (slot, bit) = slot_and_bit(segment);
-            let is_taken = wanted
+            let is_taken = segments
                 .binary_search_by_key(&slot, |(slot, _)| *slot)
-                .is_ok_and(|at| wanted.get(at).is_some_and(|(_, mask)| mask & bit != 0));
-            if is_taken && generation <= ended {
+                .is_ok_and(|at| segments.get(at).is_some_and(|(_, mask)| mask & bit != 0));
+            if is_taken && generation <= ended_generation {
                 batch.delete(Family::Dirty, key);
             }
             Ok(Advance::Next)
@@ -312,58 +321,59 @@ impl Store {
     fn digest_of(&self, range: PrefixRange) -> Result<RangeDigest, StorageError> {
         let mut total = RangeDigest::default();
         for (slot, from, end) in range.slots() {
-            let head = self.tree.head(slot);
-            total += if (from, end) == (0, 1 << DEPTH_MAX) || head.sum.keys == 0 {
-                head.sum
+            let root = self.tree.root(slot);
+            total += if (from, end) == (0, 1 << DEPTH_MAX) || root.digest.keys == 0 {
+                root.digest
             } else {
-                self.digest_of_part(slot, head, from, end)?
+                self.digest_of_subrange(slot, root, from, end)?
             };
         }
         Ok(total)
     }
 
-    fn digest_of_part(
+    fn digest_of_subrange(
         &self,
         slot: Slot,
-        head: Head,
+        root: Root,
         from: u32,
         end: u32,
     ) -> Result<RangeDigest, StorageError> {
-        let leaves = match self.leaves(slot, head) {
+        let leaves = match self.leaves(slot, root) {
             Ok(leaves) => leaves,
             Err(StorageError::Corrupt { .. }) => {
                 self.tree.make_stale(&[slot], Batch::default(), |batch| self.write_meta(batch))?;
-                self.hash(&[(slot, SegmentMask::MAX)])?;
-                self.leaves(slot, self.tree.head(slot))?
+                self.rehash(&[(slot, SegmentMask::MAX)])?;
+                self.leaves(slot, self.tree.root(slot))?
             }
             Err(error) => return Err(error),
         };
-        let (mut sum, partial) = leaves.digest_of(from, end);
+        let (mut digest, partial) = leaves.digest_of(from, end);
         for (from, end) in partial {
-            sum += hashing::digest_of(self.engine.as_ref(), &self.visibility(), part(slot, from, end))?;
+            digest +=
+                hashing::digest_of(self.engine.as_ref(), &self.visibility(), subrange(slot, from, end))?;
         }
-        Ok(sum)
+        Ok(digest)
     }
 }
 
 /// Adds the entries of a slot's tree to `batch`, or their deletion if it is empty.
-fn put_slot(batch: &mut Batch, slot: Slot, leaves: &Leaves) -> Head {
-    let (head, leaves) = leaves.encode();
-    let (head_key, leaves_key) = (head_key(slot), leaves_key(slot));
-    if head.sum.keys == 0 {
-        batch.delete(Family::Tree, &head_key);
+fn put_slot(batch: &mut Batch, slot: Slot, leaves: &Leaves) -> Root {
+    let (root, leaves) = leaves.encode();
+    let (root_key, leaves_key) = (root_key(slot), leaves_key(slot));
+    if root.digest.keys == 0 {
+        batch.delete(Family::Tree, &root_key);
         batch.delete(Family::Tree, &leaves_key);
-        return Head::default();
+        return Root::default();
     }
     let mut value = Vec::new();
-    head.encode(&mut value);
-    batch.put(Family::Tree, &head_key, &value);
-    if head.depth > 0 {
+    root.encode(&mut value);
+    batch.put(Family::Tree, &root_key, &value);
+    if root.depth > 0 {
         batch.put(Family::Tree, &leaves_key, &leaves);
     } else {
         batch.delete(Family::Tree, &leaves_key);
     }
-    head
+    root
 }
 
 /// The segments of a slot that overlap the offsets `from..end`.
@@ -380,7 +390,7 @@ fn offset_of(prefix: u32) -> u32 {
     prefix & ((1 << DEPTH_MAX) - 1)
 }
 
-fn part(slot: Slot, from: u32, end: u32) -> PrefixRange {
+fn subrange(slot: Slot, from: u32, end: u32) -> PrefixRange {
     let first = PrefixRange::of_slot(slot).from;
     PrefixRange { from: first + u64::from(from), end: first + u64::from(end) }
 }

@@ -26,13 +26,13 @@ impl Visibility {
 }
 
 /// Visits the prefix and hash of every key of `range` that has a state, in order.
-pub(crate) fn each_hash(
+pub(crate) fn for_each_hash(
     engine: &dyn Engine,
     visibility: &Visibility,
     range: PrefixRange,
     mut visit: impl FnMut(u32, u64),
 ) -> Result<(), StorageError> {
-    each_key(engine, range, Detail::Digest(visibility), &|_, _| true, &mut |key, record, _| {
+    for_each_key(engine, range, Detail::Digest(visibility), &|_, _| true, &mut |key, record, _| {
         if let Some(digest) =
             visibility.apply_gc_watermark(key.slot(), record).state_digest(visibility.flush_version(key.db))
         {
@@ -50,7 +50,7 @@ pub(crate) fn digest_of(
     range: PrefixRange,
 ) -> Result<RangeDigest, StorageError> {
     let mut total = RangeDigest::default();
-    each_hash(engine, visibility, range, |_, hash| total += RangeDigest { sum: hash, keys: 1 })?;
+    for_each_hash(engine, visibility, range, |_, hash| total += RangeDigest { sum: hash, keys: 1 })?;
     Ok(total)
 }
 
@@ -63,16 +63,15 @@ pub(crate) fn states(
     keys_max: usize,
 ) -> Result<KeyStates, StorageError> {
     let mut states = Vec::new();
-    let next = each_key(
-        engine,
-        range,
-        Detail::Digest(visibility),
-        &|_, _| true,
-        &mut |key, record, (keys, is_large)| {
-            states.extend(visibility.state(key, record, is_large));
-            keys < keys_max
-        },
-    )?;
+    let next = for_each_key(engine, range, Detail::Digest(visibility), &|_, _| true, &mut |key,
+                                                                                           record,
+                                                                                           (
+        keys,
+        is_large,
+    )| {
+        states.extend(visibility.state(key, record, is_large));
+        keys < keys_max
+    })?;
     Ok(KeyStates { states, next })
 }
 
@@ -88,7 +87,7 @@ pub(crate) fn records(
     let mut entries = Vec::new();
     let mut bytes = 0;
     let wanted = |db, key: &[u8]| hashes.binary_search(&KeyRef::new(db, key).hash64()).is_ok();
-    let next = each_key(engine, range, Detail::Values, &wanted, &mut |key, record, _| {
+    let next = for_each_key(engine, range, Detail::Values, &wanted, &mut |key, record, _| {
         let flush_version = visibility.flush_version(key.db);
         let record = visibility.apply_gc_watermark(key.slot(), record);
         if record.state_digest(flush_version).is_some() {
@@ -103,7 +102,7 @@ pub(crate) fn records(
 
 /// Visits each `wanted` key of `range` until `visit` returns `false`. Passes its record, the number of keys
 /// scanned, and whether it is large.
-fn each_key(
+fn for_each_key(
     engine: &dyn Engine,
     range: PrefixRange,
     detail: Detail<'_>,
@@ -111,8 +110,8 @@ fn each_key(
     visit: &mut impl FnMut(KeyRef<'_>, Record, (usize, bool)) -> bool,
 ) -> Result<Option<u64>, StorageError> {
     let range = ScanSpec { db: None, from: range.from, end: range.end, detail };
-    scan::each_key(engine, range, wanted, &mut |key_info| {
-        let Some((db, key, record)) = key_info.entry else { return true };
-        visit(KeyRef::new(db, key), record, (key_info.keys, key_info.is_large))
+    scan::for_each_key(engine, range, wanted, &mut |scanned_key| {
+        let Some((db, key, record)) = scanned_key.entry else { return true };
+        visit(KeyRef::new(db, key), record, (scanned_key.keys_scanned, scanned_key.is_large))
     })
 }

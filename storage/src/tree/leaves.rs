@@ -22,15 +22,15 @@ const LEAF_KEYS_MIN: u64 = LEAF_KEYS / 4;
 /// Bits of a prefix below its slot: no leaf is finer than one prefix.
 pub(crate) const DEPTH_MAX: u8 = 18;
 
-const KIND_HEAD: u8 = 0;
+const KIND_ROOT: u8 = 0;
 const KIND_LEAVES: u8 = 1;
 /// Length of the key of a root entry or a leaves entry.
 const KEY_BYTES: u64 = 3;
 
 /// The root of a slot's tree, which is kept in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Head {
-    pub(crate) sum: RangeDigest,
+pub(crate) struct Root {
+    pub(crate) digest: RangeDigest,
     pub(crate) depth: u8,
     leaves_bytes: u32,
 }
@@ -40,12 +40,12 @@ pub(crate) struct Head {
 pub(crate) struct Leaves {
     depth: u8,
     /// One digest for each of the 2^depth leaves.
-    sums: Vec<RangeDigest>,
+    digests: Vec<RangeDigest>,
 }
 
 /// The key of a slot's root in the tree family.
-pub(crate) fn head_key(slot: Slot) -> [u8; 3] {
-    key(KIND_HEAD, slot)
+pub(crate) fn root_key(slot: Slot) -> [u8; 3] {
+    key(KIND_ROOT, slot)
 }
 
 /// The key of a slot's leaves in the tree family.
@@ -54,7 +54,7 @@ pub(crate) fn leaves_key(slot: Slot) -> [u8; 3] {
 }
 
 /// The exclusive upper bound of the root keys in the tree family.
-pub(crate) const HEADS_END: &[u8] = &[KIND_HEAD + 1];
+pub(crate) const ROOTS_END: &[u8] = &[KIND_ROOT + 1];
 
 fn key(kind: u8, slot: Slot) -> [u8; 3] {
     let [high, low] = slot.to_be_bytes();
@@ -62,46 +62,46 @@ fn key(kind: u8, slot: Slot) -> [u8; 3] {
 }
 
 /// The slot of a root's key; `None` for any other key.
-pub(crate) fn slot_of_head(key: &[u8]) -> Option<Slot> {
+pub(crate) fn slot_of_root(key: &[u8]) -> Option<Slot> {
     match key {
-        [KIND_HEAD, high, low] => {
+        [KIND_ROOT, high, low] => {
             Some(Slot::from_be_bytes([*high, *low])).filter(|slot| *slot < crate::key::SLOTS)
         }
         _ => None,
     }
 }
 
-impl Head {
+impl Root {
     /// Size of the slot's entries in the tree family.
     pub(crate) fn bytes(&self) -> u64 {
-        if self.sum.keys == 0 {
+        if self.digest.keys == 0 {
             return 0;
         }
-        let mut head = Vec::new();
-        self.encode(&mut head);
+        let mut encoded = Vec::new();
+        self.encode(&mut encoded);
         let leaves = if self.depth > 0 { KEY_BYTES + u64::from(self.leaves_bytes) } else { 0 };
-        KEY_BYTES + head.len() as u64 + leaves
+        KEY_BYTES + encoded.len() as u64 + leaves
     }
 
     pub(crate) fn leaves(&self) -> u64 {
-        if self.sum.keys == 0 { 0 } else { 1 << self.depth }
+        if self.digest.keys == 0 { 0 } else { 1 << self.depth }
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.depth);
-        put_varint(out, usize::try_from(self.sum.keys).unwrap_or(usize::MAX));
-        out.extend_from_slice(&self.sum.sum.to_le_bytes());
+        put_varint(out, usize::try_from(self.digest.keys).unwrap_or(usize::MAX));
+        out.extend_from_slice(&self.digest.sum.to_le_bytes());
         put_varint(out, self.leaves_bytes as usize);
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Head> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Root> {
         let (&depth, rest) = bytes.split_first()?;
         let (keys, rest) = take_varint(rest)?;
-        let (sum, rest) = rest.split_first_chunk::<8>()?;
+        let (digest, rest) = rest.split_first_chunk::<8>()?;
         let (leaves_bytes, rest) = take_varint(rest)?;
-        let sum = RangeDigest { sum: u64::from_le_bytes(*sum), keys: keys as u64 };
+        let digest = RangeDigest { sum: u64::from_le_bytes(*digest), keys: keys as u64 };
         let is_valid = depth <= DEPTH_MAX && keys > 0 && rest.is_empty();
-        is_valid.then_some(Head { sum, depth, leaves_bytes: u32::try_from(leaves_bytes).ok()? })
+        is_valid.then_some(Root { digest, depth, leaves_bytes: u32::try_from(leaves_bytes).ok()? })
     }
 }
 
@@ -109,23 +109,23 @@ impl Leaves {
     /// Builds a slot's tree from the digests of its prefixes, given as (offset in the slot, digest) in
     /// ascending order.
     pub(crate) fn from_prefixes(prefixes: &[(u32, RangeDigest)]) -> Leaves {
-        let keys = prefixes.iter().map(|(_, sum)| sum.keys).sum();
+        let keys = prefixes.iter().map(|(_, digest)| digest.keys).sum();
         let mut leaves = Leaves::empty(depth_for(keys));
-        for (offset, sum) in prefixes {
-            leaves.add(*offset, *sum);
+        for (offset, digest) in prefixes {
+            leaves.add(*offset, *digest);
         }
         leaves
     }
 
     fn empty(depth: u8) -> Leaves {
-        Leaves { depth, sums: vec![RangeDigest::default(); 1 << depth] }
+        Leaves { depth, digests: vec![RangeDigest::default(); 1 << depth] }
     }
 
     /// Adds `digest` to the leaf that contains the prefix at `offset` in the slot.
-    pub(crate) fn add(&mut self, offset: u32, sum: RangeDigest) {
+    pub(crate) fn add(&mut self, offset: u32, digest: RangeDigest) {
         let leaf = (offset >> (DEPTH_MAX - self.depth)) as usize;
-        if let Some(own) = self.sums.get_mut(leaf) {
-            *own += sum;
+        if let Some(own) = self.digests.get_mut(leaf) {
+            *own += digest;
         }
     }
 
@@ -145,7 +145,7 @@ impl Leaves {
         }
         for (from, end) in &ranges {
             let leaves = (from / leaf_width) as usize..(end / leaf_width) as usize;
-            self.sums.get_mut(leaves).unwrap_or_default().fill(RangeDigest::default());
+            self.digests.get_mut(leaves).unwrap_or_default().fill(RangeDigest::default());
         }
         ranges
     }
@@ -158,12 +158,12 @@ impl Leaves {
         if first > last {
             return (RangeDigest::default(), vec![(from, end)]);
         }
-        let mut sum = RangeDigest::default();
-        for leaf in self.sums.get((first / width) as usize..(last / width) as usize).unwrap_or_default() {
-            sum += *leaf;
+        let mut digest = RangeDigest::default();
+        for leaf in self.digests.get((first / width) as usize..(last / width) as usize).unwrap_or_default() {
+            digest += *leaf;
         }
         let rest = [(from, first), (last, end)];
-        (sum, rest.into_iter().filter(|(from, end)| from < end).collect())
+        (digest, rest.into_iter().filter(|(from, end)| from < end).collect())
     }
 
     /// Whether the slot has so many keys that it needs more leaves.
@@ -176,59 +176,59 @@ impl Leaves {
         let keys = self.total().keys;
         while self.depth > 0 && keys < LEAF_KEYS_MIN << self.depth {
             self.depth -= 1;
-            self.sums = self.sums.chunks(2).map(|pair| pair.iter().copied().sum()).collect();
+            self.digests = self.digests.chunks(2).map(|pair| pair.iter().copied().sum()).collect();
         }
     }
 
     pub(crate) fn total(&self) -> RangeDigest {
-        self.sums.iter().copied().sum()
+        self.digests.iter().copied().sum()
     }
 
     /// Returns the root for these leaves, and their encoding, which is empty if the root holds the only leaf.
-    pub(crate) fn encode(&self) -> (Head, Vec<u8>) {
+    pub(crate) fn encode(&self) -> (Root, Vec<u8>) {
         let mut out = Vec::new();
-        for leaf in self.sums.iter().filter(|_| self.depth > 0) {
+        for leaf in self.digests.iter().filter(|_| self.depth > 0) {
             put_varint(&mut out, usize::try_from(leaf.keys).unwrap_or(usize::MAX));
             if leaf.keys > 0 {
                 out.extend_from_slice(&leaf.sum.to_le_bytes());
             }
         }
         let leaves_bytes = u32::try_from(out.len()).unwrap_or(u32::MAX);
-        (Head { sum: self.total(), depth: self.depth, leaves_bytes }, out)
+        (Root { digest: self.total(), depth: self.depth, leaves_bytes }, out)
     }
 
     /// Decodes the stored leaves `bytes`, which must match `root`.
-    pub(crate) fn decode(head: Head, bytes: Option<&[u8]>) -> Result<Leaves, StorageError> {
-        if head.depth == 0 {
-            return Ok(Leaves { depth: 0, sums: vec![head.sum] });
+    pub(crate) fn decode(root: Root, bytes: Option<&[u8]>) -> Result<Leaves, StorageError> {
+        if root.depth == 0 {
+            return Ok(Leaves { depth: 0, digests: vec![root.digest] });
         }
-        let leaves = bytes.and_then(|bytes| decode_sums(head.depth, bytes));
-        let leaves = leaves.map(|sums| Leaves { depth: head.depth, sums });
+        let leaves = bytes.and_then(|bytes| decode_digests(root.depth, bytes));
+        let leaves = leaves.map(|digests| Leaves { depth: root.depth, digests });
         leaves
-            .filter(|leaves| leaves.total() == head.sum)
+            .filter(|leaves| leaves.total() == root.digest)
             .ok_or_else(|| StorageError::corrupt("the leaves of a slot's Merkle tree do not match its root"))
     }
 }
 
-fn decode_sums(depth: u8, bytes: &[u8]) -> Option<Vec<RangeDigest>> {
+fn decode_digests(depth: u8, bytes: &[u8]) -> Option<Vec<RangeDigest>> {
     // A leaf takes at least one byte, so this check bounds the allocation by the input length.
     if depth > DEPTH_MAX || bytes.len() < 1 << depth {
         return None;
     }
-    let mut sums = Vec::with_capacity(1 << depth);
+    let mut digests = Vec::with_capacity(1 << depth);
     let mut rest = bytes;
-    while sums.len() < 1 << depth {
+    while digests.len() < 1 << depth {
         let (keys, after) = take_varint(rest)?;
         rest = after;
-        let mut sum = RangeDigest { sum: 0, keys: keys as u64 };
+        let mut digest = RangeDigest { sum: 0, keys: keys as u64 };
         if keys > 0 {
             let (bytes, after) = rest.split_first_chunk::<8>()?;
-            sum.sum = u64::from_le_bytes(*bytes);
+            digest.sum = u64::from_le_bytes(*bytes);
             rest = after;
         }
-        sums.push(sum);
+        digests.push(digest);
     }
-    rest.is_empty().then_some(sums)
+    rest.is_empty().then_some(digests)
 }
 
 fn depth_for(keys: u64) -> u8 {

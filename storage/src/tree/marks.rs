@@ -56,8 +56,8 @@ pub(crate) struct DirtyMarks {
     /// The dirty segments as seen by commits, by the parity of their generation.
     marked: [Bitmap; 2],
     is_awaited: AtomicBool,
-    waiting: Mutex<()>,
-    ended: Condvar,
+    wait_lock: Mutex<()>,
+    drained: Condvar,
 }
 
 /// A guard that counts a commit as in flight in its generation until it is dropped.
@@ -105,8 +105,8 @@ impl DirtyMarks {
             in_flight: Default::default(),
             marked: [bitmap(), bitmap()],
             is_awaited: AtomicBool::default(),
-            waiting: Mutex::default(),
-            ended: Condvar::default(),
+            wait_lock: Mutex::default(),
+            drained: Condvar::default(),
         }
     }
 
@@ -146,10 +146,10 @@ impl DirtyMarks {
         if self.is_drained(generation) {
             return;
         }
-        let mut waiting = self.waiting.lock();
+        let mut guard = self.wait_lock.lock();
         self.is_awaited.store(true, Ordering::SeqCst);
         while !self.is_drained(generation) {
-            self.ended.wait(&mut waiting);
+            self.drained.wait(&mut guard);
         }
         self.is_awaited.store(false, Ordering::SeqCst);
     }
@@ -237,8 +237,8 @@ impl Drop for CommitGuard<'_> {
     fn drop(&mut self) {
         let before = by_parity(&self.marks.in_flight, self.generation).fetch_sub(1, Ordering::SeqCst);
         if before == 1 && self.marks.is_awaited.load(Ordering::SeqCst) {
-            let _waiting = self.marks.waiting.lock();
-            self.marks.ended.notify_all();
+            let _guard = self.marks.wait_lock.lock();
+            self.marks.drained.notify_all();
         }
     }
 }

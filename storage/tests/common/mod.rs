@@ -170,7 +170,7 @@ pub(crate) fn state(store: &Store) -> Vec<(u8, Vec<u8>, Record)> {
 /// The store's count of the keys in database `db` that are live at `now`.
 pub(crate) fn live_keys(store: &Store, db: u8, now: UnixMillis) -> u64 {
     let counts = store.count_keys(&SlotSet::all(), now).unwrap();
-    counts.get(usize::from(db)).map_or(0, |counter| counter.keys)
+    counts.get(usize::from(db)).map_or(0, |count| count.keys)
 }
 
 /// A new store with the same records, whose Merkle trees are computed from scratch.

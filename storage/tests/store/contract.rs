@@ -163,7 +163,7 @@ fn sibling_cells_merge_and_are_superseded_by_a_newer_register(disk: &Disk) {
         assert_eq!(sibling_values(&read(&store, key)), ["newer"]);
         commit(&store, &[set(key, 12, b"again")]);
         assert_eq!(sibling_values(&read(&store, key)), ["again"]);
-        assert!(read(&store, key).is_plain());
+        assert!(read(&store, key).is_register_only());
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::common::{Disk, commit, contract, counter, delete, expiring, set, version};
 use gyre_storage::{
-    ExpiryPass, Hint, HintStats, Hlc, KeyRef, MemoryDisk, Record, Row, Store, StoreOptions, UnixMillis,
+    Hint, HintExpiryPass, HintStats, Hlc, KeyRef, MemoryDisk, Record, Row, Store, StoreOptions, UnixMillis,
     Version,
 };
 use proptest::prelude::*;
@@ -92,18 +92,18 @@ fn only_an_unchanged_hint_is_removed(disk: &Disk) {
     let store = disk.open();
     write(&store, &set(b"a", 1, b"v"), &[7, 8]);
     write(&store, &set(b"b", 2, b"v"), &[7]);
-    let seen = all_hints(&store, 7);
+    let listed = all_hints(&store, 7);
     write(&store, &set(b"a", 3, b"v"), &[7]);
-    assert_eq!(store.drop_hints(7, &seen).unwrap(), 1);
+    assert_eq!(store.drop_hints(7, &listed).unwrap(), 1);
     assert_eq!(all_hints(&store, 7)[0].missed, Hlc(3));
-    assert_eq!(store.drop_hints(7, &seen).unwrap(), 0);
+    assert_eq!(store.drop_hints(7, &listed).unwrap(), 0);
     // Three cases: another node's row with the same timestamp, a late hint for an older row, and that same
     // hint again.
     for late in [Row { version: version(3, 2), ..set(b"a", 3, b"w") }, set(b"a", 1, b"v"), set(b"a", 1, b"v")]
     {
-        let seen = all_hints(&store, 7);
+        let listed = all_hints(&store, 7);
         write(&store, &late, &[7]);
-        assert_eq!(store.drop_hints(7, &seen).unwrap(), 0);
+        assert_eq!(store.drop_hints(7, &listed).unwrap(), 0);
     }
     assert_eq!(store.drop_hints(7, &all_hints(&store, 7)).unwrap(), 1);
     assert_eq!((stats(&store, 7).0, stats(&store, 8).0, store.hint_counts().replayed), (0, 1, 2));
@@ -167,12 +167,12 @@ fn a_closed_target_gets_repair_marks_instead_of_hints(disk: &Disk) {
 fn a_repair_mark_is_cleared_only_if_unchanged_since_it_was_listed(disk: &Disk) {
     let store = disk.open();
     let mut batch = store.batch();
-    batch.drop_hint(key(b"a"), version(1, 1));
-    batch.drop_hint(key(b"b"), version(2, 1));
+    batch.record_dropped_hint(key(b"a"), version(1, 1));
+    batch.record_dropped_hint(key(b"b"), version(2, 1));
     store.commit(&mut batch).unwrap();
     let listed = store.marked_slots().unwrap();
     assert_eq!(listed.len(), 2);
-    batch.drop_hint(key(b"a"), version(3, 1));
+    batch.record_dropped_hint(key(b"a"), version(3, 1));
     store.commit(&mut batch).unwrap();
     store.clear_marks(&listed).unwrap();
     drop(store);
@@ -184,7 +184,7 @@ fn old_hints_expire_in_bounded_steps_and_leave_repair_marks(disk: &Disk) {
     for n in 0..30u64 {
         write(&store, &set(format!("key-{n}").as_bytes(), n + 1, b"v"), &[7, 8]);
     }
-    let (mut pass, mut steps) = (Some(ExpiryPass::default()), 0);
+    let (mut pass, mut steps) = (Some(HintExpiryPass::default()), 0);
     while let Some(at) = pass {
         pass = store.expire_hints(at, Hlc(21), 7).unwrap();
         steps += 1;
@@ -196,8 +196,8 @@ fn old_hints_expire_in_bounded_steps_and_leave_repair_marks(disk: &Disk) {
     let marked =
         || -> BTreeSet<u16> { store.marked_slots().unwrap().into_iter().map(|(slot, _)| slot).collect() };
     assert_eq!(marked(), slots);
-    let without_eight = ExpiryPass::with_departed([8].into());
-    assert_eq!(store.expire_hints(without_eight, Hlc(0), 99).unwrap(), None);
+    let pass_with_departed_node = HintExpiryPass::with_departed([8].into());
+    assert_eq!(store.expire_hints(pass_with_departed_node, Hlc(0), 99).unwrap(), None);
     assert_eq!(
         (all_hints(&store, 7).len(), all_hints(&store, 8).len()),
         (10, 0),
@@ -315,7 +315,7 @@ fn a_failed_hint_removal_poisons_the_store() {
 
 /// Races writers that store hints against a replayer that delivers and deletes them. At the end, every row
 /// that the target did not receive must still have a hint.
-fn race(store: &Store) {
+fn check_concurrent_replay(store: &Store) {
     const KEYS: usize = 20;
     let names: Vec<Vec<u8>> = (0..KEYS).map(|n| format!("key-{n}").into_bytes()).collect();
     let clock = AtomicU64::new(1);
@@ -358,13 +358,13 @@ fn race(store: &Store) {
 
 #[test]
 fn no_row_is_lost_between_a_hint_and_its_removal() {
-    race(&Disk::memory().open());
+    check_concurrent_replay(&Disk::memory().open());
 }
 
 #[cfg(feature = "rocksdb")]
 #[test]
 fn no_row_is_lost_between_a_hint_and_its_removal_on_rocksdb() {
-    race(&Disk::rocks().open());
+    check_concurrent_replay(&Disk::rocks().open());
 }
 
 /// One operation of a script that is checked against a model.
@@ -372,8 +372,8 @@ fn no_row_is_lost_between_a_hint_and_its_removal_on_rocksdb() {
 enum Action {
     Write { key: usize, target: u64 },
     Drop { target: u64, skip: usize },
-    Remember { target: u64 },
-    DropRemembered,
+    List { target: u64 },
+    DropListed,
     DeleteFallbackRows { key: usize },
     Reopen,
     Expire { before: u64 },
@@ -383,20 +383,20 @@ fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
         6 => (0..6usize, 0..3u64).prop_map(|(key, target)| Action::Write { key, target }),
         1 => (0..3u64, 0..3usize).prop_map(|(target, skip)| Action::Drop { target, skip }),
-        2 => (0..3u64).prop_map(|target| Action::Remember { target }),
-        2 => Just(Action::DropRemembered),
+        2 => (0..3u64).prop_map(|target| Action::List { target }),
+        2 => Just(Action::DropListed),
         2 => (0..6usize).prop_map(|key| Action::DeleteFallbackRows { key }),
         1 => Just(Action::Reopen),
         1 => (0..60u64).prop_map(|before| Action::Expire { before }),
     ]
 }
 
-fn follows_the_model(disk: &Disk, script: &[Action]) {
+fn check_against_model(disk: &Disk, script: &[Action]) {
     let name = |key: usize| format!("key-{key}").into_bytes();
     let mut store = disk.open();
     let mut hints: BTreeMap<(u64, Vec<u8>), Hlc> = BTreeMap::new();
     let mut rows: BTreeMap<Vec<u8>, Version> = BTreeMap::new();
-    let mut remembered: (u64, Vec<Hint>) = (0, Vec::new());
+    let mut listed: (u64, Vec<Hint>) = (0, Vec::new());
     for (at, action) in script.iter().enumerate() {
         let hlc = at as u64 + 1;
         match *action {
@@ -412,9 +412,9 @@ fn follows_the_model(disk: &Disk, script: &[Action]) {
                     hints.remove(&(target, hint.key));
                 }
             }
-            Action::Remember { target } => remembered = (target, all_hints(&store, target)),
-            Action::DropRemembered => {
-                let (target, page) = &remembered;
+            Action::List { target } => listed = (target, all_hints(&store, target)),
+            Action::DropListed => {
+                let (target, page) = &listed;
                 store.drop_hints(*target, page).unwrap();
                 for hint in page {
                     let entry = (*target, hint.key.clone());
@@ -440,7 +440,7 @@ fn follows_the_model(disk: &Disk, script: &[Action]) {
                 store = disk.open();
             }
             Action::Expire { before } => {
-                let mut pass = Some(ExpiryPass::default());
+                let mut pass = Some(HintExpiryPass::default());
                 while let Some(at) = pass {
                     pass = store.expire_hints(at, Hlc(before), 2).unwrap();
                 }
@@ -474,7 +474,7 @@ proptest! {
 
     #[test]
     fn hints_follow_the_model(script in prop::collection::vec(any_action(), 1..60)) {
-        follows_the_model(&Disk::memory(), &script);
+        check_against_model(&Disk::memory(), &script);
     }
 }
 
@@ -484,6 +484,6 @@ proptest! {
 
     #[test]
     fn hints_follow_the_model_on_rocksdb(script in prop::collection::vec(any_action(), 1..60)) {
-        follows_the_model(&Disk::rocks(), &script);
+        check_against_model(&Disk::rocks(), &script);
     }
 }

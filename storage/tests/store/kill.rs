@@ -110,7 +110,7 @@ fn check_trees(store: &Store) {
 }
 
 #[test]
-fn kill_loses_nothing_acknowledged_under_everysec() {
+fn a_kill_loses_no_acknowledged_write_with_appendfsync_everysec() {
     let dir = tempfile::tempdir().unwrap();
     for commits in [1, 500, 20_000] {
         let acknowledged = kill_after(dir.path(), "everysec", commits);
@@ -120,7 +120,7 @@ fn kill_loses_nothing_acknowledged_under_everysec() {
 }
 
 #[test]
-fn kill_loses_nothing_acknowledged_under_always() {
+fn a_kill_loses_no_acknowledged_write_with_appendfsync_always() {
     let dir = tempfile::tempdir().unwrap();
     for commits in [1, 200] {
         let acknowledged = kill_after(dir.path(), "always", commits);

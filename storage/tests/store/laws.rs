@@ -33,15 +33,15 @@ fn unswept_row() -> impl Strategy<Value = Row<'static>> {
     (0..2u8, 0..KEYS.len(), 0..5u64, 0..12u64, 0..3u64).prop_map(|(db, key, kind, hlc, node)| {
         let version = version(hlc + 1, 5 * node + kind);
         let expiry = (hlc % 3 == 0).then_some(UnixMillis(hlc * 100));
-        let plain = Row { key: KeyRef::new(db, KEYS[key]), version, ..set(b"", 0, b"") };
+        let template = Row { key: KeyRef::new(db, KEYS[key]), version, ..set(b"", 0, b"") };
         match kind {
-            0 => Row { body: Body::Tombstone, ..plain },
-            1 => Row { body: Body::Value(VALUES[hlc as usize % 4]), expiry, ..plain },
-            4 => siblings(plain, node + 1, hlc + 1),
+            0 => Row { body: Body::Tombstone, ..template },
+            1 => Row { body: Body::Value(VALUES[hlc as usize % 4]), expiry, ..template },
+            4 => siblings(template, node + 1, hlc + 1),
             actor => {
                 let base = common::version(hlc / 2, 1);
                 let body = Body::Counter { base, sum: hlc as i64 - 5 };
-                Row { cell: Cell::Counter { actor }, body, ..plain }
+                Row { cell: Cell::Counter { actor }, body, ..template }
             }
         }
     })
@@ -63,12 +63,12 @@ fn without_expired(set: &[u8]) -> &'static [u8] {
 
 /// The row of `actor`'s sibling cell at timestamp `hlc`. In this history, every actor has seen the others'
 /// writes up to three ticks earlier, and bases increase. Some values expire.
-fn siblings(plain: Row<'static>, actor: u64, hlc: u64) -> Row<'static> {
+fn siblings(template: Row<'static>, actor: u64, hlc: u64) -> Row<'static> {
     let seen = [1, 2, 3].map(|other| (other, hlc.saturating_sub(3)));
     let expiry = hlc.is_multiple_of(2).then_some(hlc * 100);
     let value = VALUES[hlc as usize % 4];
     let row = common::siblings(b"", actor, hlc, version(hlc / 2, 1), &seen, &[(hlc, expiry, value)]);
-    Row { cell: row.cell, body: row.body, ..plain }
+    Row { cell: row.cell, body: row.body, ..template }
 }
 
 fn apply(store: &Store, rows: &[Row<'_>], batch_rows: usize) {
@@ -97,11 +97,12 @@ fn sweep(store: &Store) {
 
 /// Checks that reads match a scan, except for counter cells superseded by the register, and that the key
 /// counts match too.
-fn reads_agree_with_the_scan(store: &Store) {
+fn check_reads_match_scan(store: &Store) {
     let state = state(store);
     for db in 0..2 {
-        let alive = state.iter().filter(|(of, _, record)| *of == db && record.view(LATE).is_some()).count();
-        assert_eq!(live_keys(store, db, LATE), alive as u64);
+        let live =
+            state.iter().filter(|(key_db, _, record)| *key_db == db && record.view(LATE).is_some()).count();
+        assert_eq!(live_keys(store, db, LATE), live as u64);
         for key in KEYS {
             let scanned = state.iter().find(|(d, k, _)| *d == db && k == key).map(|(_, _, record)| record);
             let read = store.read(KeyRef::new(db, key)).unwrap();
@@ -113,7 +114,7 @@ fn reads_agree_with_the_scan(store: &Store) {
     }
 }
 
-fn laws(rows: &[Row<'static>], shuffled: &[Row<'static>], batch_rows: usize, disk: impl Fn() -> Disk) {
+fn check_laws(rows: &[Row<'static>], shuffled: &[Row<'static>], batch_rows: usize, disk: impl Fn() -> Disk) {
     let [first, second, third] = [disk(), disk(), disk()];
     let in_order = first.open();
     apply(&in_order, rows, batch_rows);
@@ -131,14 +132,14 @@ fn laws(rows: &[Row<'static>], shuffled: &[Row<'static>], batch_rows: usize, dis
         "apply is idempotent, even across a sweep"
     );
     for store in [&in_order, &commuted, &repeated] {
-        reads_agree_with_the_scan(store);
+        check_reads_match_scan(store);
         sweep(store);
         assert!(store.expired(LATE, 1).unwrap().is_empty());
     }
     let expected = state(&in_order);
     for store in [&in_order, &commuted, &repeated] {
         assert_eq!(state(store), expected, "after sweeping, all stores are byte-identical");
-        reads_agree_with_the_scan(store);
+        check_reads_match_scan(store);
         store.compact().unwrap();
         assert_eq!(state(store), expected, "compaction changes nothing");
     }
@@ -154,7 +155,7 @@ proptest! {
 
     #[test]
     fn apply_commutes_associates_and_is_idempotent((rows, shuffled, batch_rows) in history()) {
-        laws(&rows, &shuffled, batch_rows, Disk::memory);
+        check_laws(&rows, &shuffled, batch_rows, Disk::memory);
     }
 
     #[test]
@@ -186,7 +187,7 @@ proptest! {
 
     #[test]
     fn laws_hold_on_rocksdb((rows, shuffled, batch_rows) in history()) {
-        laws(&rows, &shuffled, batch_rows, Disk::rocks);
+        check_laws(&rows, &shuffled, batch_rows, Disk::rocks);
     }
 
     #[test]
@@ -208,7 +209,7 @@ proptest! {
         );
         prop_assert_eq!(stores[0].expired(now, 100).unwrap(), stores[1].expired(now, 100).unwrap());
         for store in &stores {
-            reads_agree_with_the_scan(store);
+            check_reads_match_scan(store);
         }
         drop(stores);
         prop_assert_eq!(state(&memory.open()), state(&rocks.open()));

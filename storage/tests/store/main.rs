@@ -16,9 +16,9 @@ mod fixture;
 mod hints;
 #[cfg(feature = "rocksdb")]
 mod kill;
-mod large;
+mod large_collections;
 mod laws;
-mod long;
+mod long_strings;
 #[cfg(feature = "rocksdb")]
 mod memory;
 mod purge;

@@ -15,12 +15,12 @@ fn ms(ms: u64) -> u64 {
     ms << 16
 }
 
-const fn at(ms: u64) -> Hlc {
+const fn hlc_at(ms: u64) -> Hlc {
     Hlc(ms << 16)
 }
 
 fn watermark(hidden: u64, counted: u64, purged: u64) -> GcWatermark {
-    GcWatermark { hidden: at(hidden), counted: at(counted), purged: at(purged) }
+    GcWatermark { hidden: hlc_at(hidden), counted: hlc_at(counted), purged: hlc_at(purged) }
 }
 
 contract! {
@@ -91,16 +91,16 @@ fn gc_phases_first_hide_a_dead_key_and_then_remove_it(disk: &Disk) {
 
 fn gc_watermarks_are_durable_monotonic_and_ordered_by_phase(disk: &Disk) {
     let store = disk.open();
-    let of = |store: &Store| store.gc_watermark(slot(b"k"));
+    let current_watermark = |store: &Store| store.gc_watermark(slot(b"k"));
     raise(&store, &[b"k"], watermark(5, 9, 7));
-    assert_eq!(of(&store), watermark(5, 5, 5));
+    assert_eq!(current_watermark(&store), watermark(5, 5, 5));
     raise(&store, &[b"k"], watermark(8, 3, 1));
-    assert_eq!(of(&store), watermark(8, 5, 5));
+    assert_eq!(current_watermark(&store), watermark(8, 5, 5));
     assert_eq!(store.gc_watermark(slot(b"other")), GcWatermark::default());
     store.raise_gc_watermarks(&[(gyre_storage::SLOTS, watermark(1, 1, 1))]).unwrap();
     drop(store);
     let store = disk.open();
-    assert_eq!(of(&store), watermark(8, 5, 5));
+    assert_eq!(current_watermark(&store), watermark(8, 5, 5));
     store
         .raise_gc_watermarks(&[(0, watermark(1, 1, 1)), (gyre_storage::SLOTS - 1, watermark(2, 2, 2))])
         .unwrap();
@@ -153,8 +153,8 @@ fn all_rows_of_a_dead_key_are_purged_together(disk: &Disk) {
 }
 
 fn a_new_counter_on_a_dead_key_survives_the_purge(disk: &Disk) {
-    let [purged, hiding] = [disk.open(), Disk::memory().open()];
-    for store in [&purged, &hiding] {
+    let [purged, unpurged] = [disk.open(), Disk::memory().open()];
+    for store in [&purged, &unpurged] {
         commit(
             store,
             &[set(b"n", ms(1), b"100"), counter(b"n", 1, ms(2), Version::ZERO, 50), delete(b"n", ms(3))],
@@ -162,20 +162,20 @@ fn a_new_counter_on_a_dead_key_survives_the_purge(disk: &Disk) {
         raise(store, &[b"n"], watermark(5, 5, 5));
     }
     purge(&purged, b"n");
-    for store in [&purged, &hiding] {
+    for store in [&purged, &unpurged] {
         commit(store, &[counter(b"n", 2, ms(8), Version::ZERO, 7)]);
         assert_eq!(read(store, b"n").view(UnixMillis(0)), Some(ValueView::Integer(7)));
     }
-    assert_eq!(read(&purged, b"n"), read(&hiding, b"n"));
-    assert_eq!(digest(&purged), digest(&hiding));
+    assert_eq!(read(&purged, b"n"), read(&unpurged, b"n"));
+    assert_eq!(digest(&purged), digest(&unpurged));
     // A lagging replica returns a purge marker or nothing. The merged record keeps the counter either way.
-    let purge_marker = Record::from_row(&delete(b"n", ms(3))).apply_gc_watermark(at(5));
+    let purge_marker = Record::from_row(&delete(b"n", ms(3))).apply_gc_watermark(hlc_at(5));
     for lagging in [purge_marker, Record::ABSENT] {
         let merged = [lagging.merge(&read(&purged, b"n")), read(&purged, b"n").merge(&lagging)];
         assert_eq!(merged, [read(&purged, b"n"), read(&purged, b"n")]);
     }
-    assert_eq!(purge(&hiding, b"n").rows, 3, "dead rows are removed, the new cell stays");
-    assert_eq!(read(&hiding, b"n").view(UnixMillis(0)), Some(ValueView::Integer(7)));
+    assert_eq!(purge(&unpurged, b"n").rows, 3, "dead rows are removed, the new cell stays");
+    assert_eq!(read(&unpurged, b"n").view(UnixMillis(0)), Some(ValueView::Integer(7)));
 }
 
 fn a_new_counter_on_a_dead_key_is_scanned_and_counted(disk: &Disk) {
@@ -382,19 +382,23 @@ fn any_row() -> impl Strategy<Value = Row<'static>> {
     const KEYS: [&[u8]; 3] = [b"{t}a", b"{t}b", b"{t}c"];
     (0..KEYS.len(), 0..4u64, 1..12u64, any::<bool>()).prop_map(|(key, kind, time, is_swept)| {
         let version = version(ms(time), 4 + kind);
-        let plain = Row { key: KeyRef::new(0, KEYS[key]), version, ..set(b"", 0, b"") };
+        let template = Row { key: KeyRef::new(0, KEYS[key]), version, ..set(b"", 0, b"") };
         match kind {
-            0 => Row { body: Body::Tombstone, ..plain },
+            0 => Row { body: Body::Tombstone, ..template },
             1 if time.is_multiple_of(2) => {
                 let body = if is_swept { Body::Tombstone } else { Body::Value(b"5") };
-                Row { body, expiry: Some(UnixMillis(time + 2)), ..plain }
+                Row { body, expiry: Some(UnixMillis(time + 2)), ..template }
             }
-            1 => Row { body: Body::Value(b"7"), ..plain },
+            1 => Row { body: Body::Value(b"7"), ..template },
             actor => {
                 // One actor has never seen a register, and the other sees ever newer ones, since an actor's
                 // base never decreases. (Bases that were never written are filtered out below.)
                 let base = if actor == 2 { Version::ZERO } else { common::version(ms(time / 2), 4) };
-                Row { cell: Cell::Counter { actor }, body: Body::Counter { base, sum: time as i64 }, ..plain }
+                Row {
+                    cell: Cell::Counter { actor },
+                    body: Body::Counter { base, sum: time as i64 },
+                    ..template
+                }
             }
         }
     })
@@ -408,8 +412,8 @@ proptest! {
     #[test]
     fn replicas_agree_regardless_of_when_each_purges(
         rows in prop::collection::vec(any_row(), 1..25),
-        limit in 1..12u64,
-        order in any::<bool>(),
+        watermark_ms in 1..12u64,
+        writes_before_purge in any::<bool>(),
     ) {
         let keys: [&[u8]; 3] = [b"{t}a", b"{t}b", b"{t}c"];
         // A counter can only be based on a register that was actually written.
@@ -424,12 +428,12 @@ proptest! {
             _ => true,
         }).collect();
         let stores: Vec<Store> = (0..3).map(|_| Disk::memory().open()).collect();
-        let (old, new): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.version.hlc <= at(limit));
+        let (old, new): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.version.hlc <= hlc_at(watermark_ms));
         // No new increment is based on a register that is dead at the GC watermark.
         let dead: Vec<Version> = keys.iter().filter_map(|key| {
             let of_key = old.iter().filter(|row| row.key.key == *key);
             let record = of_key.fold(Record::ABSENT, |all, row| all.merge(&Record::from_row(row)));
-            record.is_dead_at(at(limit)).then(|| record.base())
+            record.is_dead_at(hlc_at(watermark_ms)).then(|| record.base())
         }).collect();
         let new: Vec<_> = new.into_iter().filter(|row| match row.body {
             Body::Counter { base, .. } => !dead.contains(&base),
@@ -437,10 +441,10 @@ proptest! {
         }).collect();
         for (index, store) in stores.iter().enumerate() {
             commit(store, &old);
-            if index == 2 && order {
+            if index == 2 && writes_before_purge {
                 commit(store, &new);
             }
-            raise(store, &keys, watermark(limit, limit, if index > 0 { limit } else { 0 }));
+            raise(store, &keys, watermark(watermark_ms, watermark_ms, if index > 0 { watermark_ms } else { 0 }));
             store.purge(slot(b"t"), None, 100).unwrap();
             commit(store, &new);
             if index == 1 {

@@ -44,7 +44,7 @@ fn expired_rows_become_tombstones_of_their_version(disk: &Disk) {
     commit(&store, &[expiring(b"c", 7, b"later", 1_001), set(b"d", 8, b"never")]);
     commit(&store, &[in_db(3, expiring(b"a", 9, b"elsewhere", 10))]);
     let digests: Vec<u64> = state(&store).iter().map(|(_, _, record)| record.digest()).collect();
-    let sums = store.range_digests(&[PrefixRange::ALL]).unwrap();
+    let merkle_digests = store.range_digests(&[PrefixRange::ALL]).unwrap();
     let step = sweep(&store);
     assert_eq!((step.due, step.swept, step.busy, step.next), (3, 3, 0, None));
     assert_eq!((step.bytes_freed, step.oldest), (4 + 5 + 9, Some(UnixMillis(10))));
@@ -59,7 +59,7 @@ fn expired_rows_become_tombstones_of_their_version(disk: &Disk) {
         assert_eq!(after, digests, "sweeping changes no record digest");
         assert_eq!(
             store.range_digests(&[PrefixRange::ALL]).unwrap(),
-            sums,
+            merkle_digests,
             "sweeping changes no Merkle digest"
         );
     };
@@ -124,10 +124,7 @@ fn sweeping_a_superseded_row_only_deletes_its_index_entry(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[expiring(b"set", 5, b"old", 900), expiring(b"deleted", 5, b"old", 900)]);
     commit(&store, &[expiring(b"extended", 5, b"old", 900)]);
-    commit(
-        &store,
-        &[set(b"set", 6, b"new"), delete(b"deleted", 6), expiring(b"extended", 6, b"new", 5_000)],
-    );
+    commit(&store, &[set(b"set", 6, b"new"), delete(b"deleted", 6), expiring(b"extended", 6, b"new", 5_000)]);
     let before = state(&store);
     let step = sweep(&store);
     assert_eq!((step.due, step.swept, step.bytes_freed), (3, 0, 0));
@@ -194,7 +191,7 @@ fn siblings_are_swept_individually_and_keep_their_metadata(disk: &Disk) {
     let row = siblings(7, 9, &[(1, Some(900)), (2, Some(1_500)), (3, None), (4, Some(800))]);
     commit(&store, &[row]);
     let before = read(&store, b"k");
-    let (digest, sums) = (before.digest(), store.range_digests(&[PrefixRange::ALL]).unwrap());
+    let (digest, merkle_digests) = (before.digest(), store.range_digests(&[PrefixRange::ALL]).unwrap());
     let visible = before.siblings(NOW);
     assert_eq!(visible.iter().map(|sibling| sibling.dot.event).collect::<Vec<_>>(), [3, 2]);
     let step = sweep(&store);
@@ -208,7 +205,7 @@ fn siblings_are_swept_individually_and_keep_their_metadata(disk: &Disk) {
         assert_eq!(record.siblings(UnixMillis(0)).len(), expected.len() - swept);
         assert_eq!(
             (record.digest(), store.range_digests(&[PrefixRange::ALL]).unwrap()),
-            (digest, sums.clone())
+            (digest, merkle_digests.clone())
         );
     };
     let after = [(1, true), (2, false), (3, false), (4, true)];
@@ -243,10 +240,10 @@ fn siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte(disk: &Disk
     let third = Disk::memory().open();
     commit(&third, &rows[..1]);
     third.sweep(SweepPass::default(), UnixMillis(300), 10).unwrap();
-    let half = read(&third, b"k");
-    commit(&other, &half.rows(KeyRef::new(0, b"k")).collect::<Vec<_>>());
-    let merged = read(&one, b"k").merge(&half);
-    assert_eq!(merged, half.merge(&read(&one, b"k")));
+    let partly_swept = read(&third, b"k");
+    commit(&other, &partly_swept.rows(KeyRef::new(0, b"k")).collect::<Vec<_>>());
+    let merged = read(&one, b"k").merge(&partly_swept);
+    assert_eq!(merged, partly_swept.merge(&read(&one, b"k")));
     assert_eq!(merged, read(&one, b"k"), "the unswept row wins over its partly swept form");
     let step = sweep(&one);
     assert_eq!((step.due, step.swept, step.bytes_freed), (3, 2, 300));
@@ -292,7 +289,7 @@ fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
                         let at = (step * 7 + writer * 13) % KEYS;
                         let hlc = clock.fetch_add(1, Ordering::SeqCst);
                         let name = at.to_be_bytes();
-                        let row = row_of(&name, hlc);
+                        let row = alternating_row(&name, hlc);
                         commit(store, &[row]);
                         newest[at as usize].fetch_max(hlc, Ordering::SeqCst);
                         if step % 3 == 0 {
@@ -318,7 +315,7 @@ fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
     }
     let expected = |at: u64| {
         let hlc = newest[at as usize].load(Ordering::SeqCst);
-        let row = Record::from_row(&row_of(&at.to_be_bytes(), hlc));
+        let row = Record::from_row(&alternating_row(&at.to_be_bytes(), hlc));
         if row.view(NOW).is_some() { row } else { swept(hlc, 500) }
     };
     let state = state(&store);
@@ -331,7 +328,7 @@ fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
 }
 
 /// A row that has expired if `hlc` is even.
-fn row_of(key: &[u8], hlc: u64) -> Row<'_> {
+fn alternating_row(key: &[u8], hlc: u64) -> Row<'_> {
     expiring(key, hlc, b"some value", if hlc.is_multiple_of(2) { 500 } else { 5_000 })
 }
 

@@ -34,10 +34,10 @@ fn ranges() -> Vec<PrefixRange> {
 }
 
 fn check(store: &Store) {
-    let (own, expected) =
+    let (actual, expected) =
         (store.range_digests(&ranges()).unwrap(), recomputed(store).range_digests(&ranges()).unwrap());
-    for ((range, own), expected) in ranges().iter().zip(own).zip(expected) {
-        assert_eq!(own, expected, "{range:?}");
+    for ((range, actual), expected) in ranges().iter().zip(actual).zip(expected) {
+        assert_eq!(actual, expected, "{range:?}");
     }
     let stats = store.tree_stats();
     assert_eq!((stats.dirty_segments, stats.stale_slots), (0, 0));
@@ -95,8 +95,9 @@ fn digests_of_subranges_add_up_to_the_whole(disk: &Disk) {
         assert_eq!(digests.into_iter().sum::<RangeDigest>(), store.range_digests(&[whole]).unwrap()[0]);
     }
     assert!(store.range_digests(&[slot]).unwrap()[0].keys >= 1_000);
-    let nothing = [PrefixRange { from: 9, end: 9 }, PrefixRange { from: PREFIX_END, end: PREFIX_END + 9 }];
-    assert_eq!(store.range_digests(&nothing).unwrap(), [RangeDigest::default(); 2]);
+    let empty_ranges =
+        [PrefixRange { from: 9, end: 9 }, PrefixRange { from: PREFIX_END, end: PREFIX_END + 9 }];
+    assert_eq!(store.range_digests(&empty_ranges).unwrap(), [RangeDigest::default(); 2]);
     check(&store);
 }
 
@@ -317,13 +318,13 @@ fn any_key() -> impl Strategy<Value = KeyRef<'static>> {
 fn any_row() -> impl Strategy<Value = Row<'static>> {
     (any_key(), 0..4u64, 0..12u64, 0..3u64).prop_map(|(key, kind, hlc, node)| {
         let expiry = (hlc % 3 == 0 && kind == 1).then_some(UnixMillis(hlc * 100));
-        let plain = Row { key, version: version(hlc + 1, 4 * node + kind), expiry, ..set(b"", 0, b"") };
+        let template = Row { key, version: version(hlc + 1, 4 * node + kind), expiry, ..set(b"", 0, b"") };
         match kind {
-            0 => Row { body: Body::Tombstone, ..plain },
-            1 => plain,
+            0 => Row { body: Body::Tombstone, ..template },
+            1 => template,
             actor => {
                 let body = Body::Counter { base: version(hlc / 2, 1), sum: hlc as i64 - 5 };
-                Row { cell: Cell::Counter { actor }, body, ..plain }
+                Row { cell: Cell::Counter { actor }, body, ..template }
             }
         }
     })

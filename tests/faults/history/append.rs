@@ -226,7 +226,7 @@ mod tests {
             ((key, step.contains('+').then(|| digits.remove(0))), digits)
         };
         let (steps, replies) = text.split(' ').map(parse).unzip();
-        Operation::during(invoked, completed, Transaction { by_script: false, steps }, Ok(replies))
+        Operation::with_times(invoked, completed, Transaction { by_script: false, steps }, Ok(replies))
     }
 
     fn failed(failure: fn(String) -> Failure, text: &str) -> Op {

@@ -63,9 +63,9 @@ impl Workload for Bank {
         if by_script {
             session.eval(SCRIPT, &format!("2 {from} {to} {amount}"))?;
         } else {
-            session.run_without_effect(&format!("WATCH {from} {to}"))?;
-            let debited = integer(session.run_without_effect(&format!("GET {from}"))?) - amount;
-            let credited = integer(session.run_without_effect(&format!("GET {to}"))?) + amount;
+            session.run_read_only(&format!("WATCH {from} {to}"))?;
+            let debited = integer(session.run_read_only(&format!("GET {from}"))?) - amount;
+            let credited = integer(session.run_read_only(&format!("GET {to}"))?) + amount;
             session.multi([format!("SET {from} {debited}"), format!("SET {to} {credited}")])?;
         }
         Ok(Vec::new())
@@ -90,7 +90,7 @@ mod tests {
     fn a_wrong_total_is_found_in_any_read() {
         let check = |reads: [[i64; 2]; 2]| {
             anomalies(&Bank::check(
-                &reads.map(|read| Operation::during(0, 1, Request::ReadAll, Ok(read.to_vec()))),
+                &reads.map(|read| Operation::with_times(0, 1, Request::ReadAll, Ok(read.to_vec()))),
             ))
         };
         assert_eq!(check([[0, 0], [-5, 5]]), []);

@@ -108,11 +108,11 @@ mod tests {
 
     /// Operations with the same `time` are concurrent.
     fn ok(time: u64, command: Command, reply: i64) -> Op {
-        Operation::during(2 * time, 2 * time + 1, command, Ok(reply))
+        Operation::with_times(2 * time, 2 * time + 1, command, Ok(reply))
     }
 
     fn failed(failure: fn(String) -> Failure) -> Op {
-        Operation::during(0, 1, Incr, Err(failure(String::new())))
+        Operation::with_times(0, 1, Incr, Err(failure(String::new())))
     }
 
     fn check<const N: usize>(history: [Op; N], last: i64) -> Vec<Anomaly> {

@@ -19,7 +19,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::network::Network;
-use crate::processes::{FLAGS, addresses};
+use crate::processes::{PRODUCTION_TIMEOUTS, addresses};
 use crate::rng::Rng;
 use crate::support::{Cluster, Node};
 use Fault::{Freeze, Kill, KillAll, Partition, Restart};
@@ -27,11 +27,11 @@ use recorder::Recorder;
 use workload::Anomaly;
 
 /// How long clients use the healthy cluster before and after each fault.
-const PAUSE: Duration = Duration::from_millis(700);
+const FAULT_FREE_TIME: Duration = Duration::from_millis(700);
 /// How long clients run at full speed before each fault.
-const BURST: Duration = Duration::from_millis(200);
+const BURST_TIME: Duration = Duration::from_millis(200);
 /// Repetitions of the schedule in a long run.
-const LONG_ROUNDS: usize = 6;
+const LONG_RUN_ROUNDS: usize = 6;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -105,9 +105,9 @@ impl Scenario {
         let needs_network = self.faults.iter().any(|(fault, _)| matches!(fault, Partition));
         let network = needs_network.then(|| Network::start(self.nodes)).flatten();
         let mut cluster = match &network {
-            Some(network) => network.cluster(FLAGS),
+            Some(network) => network.cluster(PRODUCTION_TIMEOUTS),
             None if needs_network => return,
-            None => Cluster::start_with(self.nodes, FLAGS),
+            None => Cluster::start_with(self.nodes, PRODUCTION_TIMEOUTS),
         };
         let (burst, stop, started) = (&AtomicBool::new(false), &AtomicBool::new(false), Instant::now());
         let recorder = Recorder { nodes: addresses(&cluster), level: self.level, seed, started, burst, stop };
@@ -123,21 +123,21 @@ impl Scenario {
             // The scope waits for the clients, so they must also be stopped if a node fails to recover.
             let injected = panic::catch_unwind(AssertUnwindSafe(|| {
                 for (fault, duration_ms) in schedule {
-                    thread::sleep(PAUSE);
+                    thread::sleep(FAULT_FREE_TIME);
                     let order = rng.shuffled((0..self.nodes).collect());
                     println!(
                         "seed {seed}, {:.2?}: {fault:?} for {duration_ms} ms, nodes {order:?}",
                         started.elapsed()
                     );
                     burst.store(true, Ordering::Relaxed);
-                    thread::sleep(BURST);
+                    thread::sleep(BURST_TIME);
                     inject(fault, &order, &mut cluster, network.as_ref());
                     burst.store(false, Ordering::Relaxed);
                     thread::sleep(Duration::from_millis(duration_ms));
                     revert(fault, &mut cluster.nodes[order[0]], network.as_ref());
                     cluster.wait_until_ready();
                 }
-                thread::sleep(PAUSE);
+                thread::sleep(FAULT_FREE_TIME);
             }));
             stop.store(true, Ordering::Relaxed);
             injected.unwrap_or_else(|cause| panic::resume_unwind(cause));
@@ -196,6 +196,6 @@ fn sloppy_histories_are_serializable_while_one_node_at_a_time_fails() {
 #[ignore = "long: make nightly"]
 fn long_histories_are_serializable() {
     for scenario in [STRICT_CRASHES, STRICT_PARTITIONS, SLOPPY_SINGLE_FAULTS] {
-        scenario.run(2, LONG_ROUNDS);
+        scenario.run(2, LONG_RUN_ROUNDS);
     }
 }

@@ -18,7 +18,7 @@ const LANES: usize = 4;
 /// The number of acknowledged operations after which a lane moves to a new key group. This bounds the size of
 /// the lists and the checkers' quadratic cost, and keeps the clients on a group for as long as a fault blocks
 /// its keys.
-const GROUP_OPERATIONS: i64 = 400;
+const OPERATIONS_PER_GROUP: i64 = 400;
 /// The longest pause between two operations of a client, which keeps a small machine from being overloaded.
 const THINK_MS_MAX: u64 = 60;
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
@@ -26,7 +26,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 const ACKNOWLEDGED_MIN: usize = 10;
 const EVIDENCE_CHARS_MAX: usize = 3000;
 
-type Recorded<W> = Operation<<W as Workload>::Input, <W as Workload>::Output>;
+type WorkloadOperation<W> = Operation<<W as Workload>::Input, <W as Workload>::Output>;
 
 pub(super) struct Recorder<'a> {
     pub(super) nodes: Vec<SocketAddr>,
@@ -44,9 +44,9 @@ impl Recorder<'_> {
     /// Runs `workload` until `stop` is set, then reads the final state and checks each key group.
     pub(super) fn run<W: Workload>(&self, workload: &W) -> Report {
         let acknowledged = &[const { AtomicI64::new(0) }; LANES];
-        let mut groups: BTreeMap<String, Vec<Recorded<W>>> = BTreeMap::new();
+        let mut groups: BTreeMap<String, Vec<WorkloadOperation<W>>> = BTreeMap::new();
         thread::scope(|scope| {
-            let spawn = |client| scope.spawn(move || self.client(workload, client, acknowledged));
+            let spawn = |client| scope.spawn(move || self.run_client(workload, client, acknowledged));
             let clients: Vec<_> = (0..LANES * self.nodes.len()).map(spawn).collect();
             for (prefix, operation) in clients.into_iter().flat_map(|client| client.join().unwrap()) {
                 groups.entry(prefix).or_default().push(operation);
@@ -60,20 +60,20 @@ impl Recorder<'_> {
             }
             history.extend((0..self.nodes.len()).map(|node| self.final_read::<W>(&prefix, node, self.level)));
             history.push(self.final_read::<W>(&prefix, 0, Some("ALL STRICT")));
-            let locate = |(anomaly, evidence)| (anomaly, format!("{prefix}: {evidence}"));
-            report.violations.extend(W::check(&history).into_iter().map(locate));
+            let add_key_prefix = |(anomaly, evidence)| (anomaly, format!("{prefix}: {evidence}"));
+            report.violations.extend(W::check(&history).into_iter().map(add_key_prefix));
         }
         report
     }
 
     /// Returns the operations of one client, each with the prefix of its key group. `acknowledged` counts per
     /// lane.
-    fn client<W: Workload>(
+    fn run_client<W: Workload>(
         &self,
         workload: &W,
         client: usize,
         acknowledged: &[AtomicI64],
-    ) -> Vec<(String, Recorded<W>)> {
+    ) -> Vec<(String, WorkloadOperation<W>)> {
         let (lane, node) = (client / self.nodes.len(), client % self.nodes.len());
         let mut rng = Rng::new(self.seed << 8 | client as u64);
         let mut history = Vec::new();
@@ -84,7 +84,7 @@ impl Recorder<'_> {
             };
             let mut is_usable = true;
             while is_usable && !self.stop.load(Ordering::Relaxed) {
-                let group = acknowledged[lane].load(Ordering::Relaxed) / GROUP_OPERATIONS;
+                let group = acknowledged[lane].load(Ordering::Relaxed) / OPERATIONS_PER_GROUP;
                 let prefix = format!("{}:{lane}:{group}", workload.name());
                 let id = i64::try_from(history.len() * self.nodes.len() + node).unwrap();
                 let operation =
@@ -100,7 +100,12 @@ impl Recorder<'_> {
         history
     }
 
-    fn final_read<W: Workload>(&self, prefix: &str, node: usize, level: Option<&str>) -> Recorded<W> {
+    fn final_read<W: Workload>(
+        &self,
+        prefix: &str,
+        node: usize,
+        level: Option<&str>,
+    ) -> WorkloadOperation<W> {
         eventually(&format!("node {node} reads the final state of {prefix}"), || {
             let mut session = Session::connect(self.nodes[node], level).ok_or("no connection")?;
             let read = self.record::<W>(&mut session, node, prefix, W::final_read());
@@ -114,7 +119,7 @@ impl Recorder<'_> {
         node: usize,
         prefix: &str,
         input: W::Input,
-    ) -> Recorded<W> {
+    ) -> WorkloadOperation<W> {
         let invoked = self.started.elapsed();
         let outcome = W::execute(session, prefix, &input);
         Operation { node, invoked, completed: self.started.elapsed(), input, outcome }
@@ -131,7 +136,7 @@ pub(super) struct Report {
 }
 
 impl Report {
-    fn count<W: Workload>(&mut self, operation: &Recorded<W>) {
+    fn count<W: Workload>(&mut self, operation: &WorkloadOperation<W>) {
         let code = |error: &str| error.split(' ').next().unwrap().to_string();
         let outcome = match &operation.outcome {
             Ok(_) => "ok".to_string(),

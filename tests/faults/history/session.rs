@@ -37,7 +37,7 @@ impl Session {
     }
 
     /// Runs a command that cannot write by itself, so that any failure is [`Failure::Rejected`].
-    pub(super) fn run_without_effect(&mut self, command: &str) -> Outcome<Reply> {
+    pub(super) fn run_read_only(&mut self, command: &str) -> Outcome<Reply> {
         self.run(command)
             .map_err(|(Failure::Rejected(error) | Failure::Unknown(error))| Failure::Rejected(error))
     }
@@ -51,9 +51,9 @@ impl Session {
     ///
     /// Does not pipeline: if the server rejected MULTI, it would execute the pipelined commands individually.
     pub(super) fn multi(&mut self, commands: impl IntoIterator<Item = String>) -> Outcome<Vec<Reply>> {
-        self.run_without_effect("MULTI")?;
+        self.run_read_only("MULTI")?;
         for command in commands {
-            assert_eq!(self.run_without_effect(&command)?, Reply::Simple("QUEUED".into()));
+            assert_eq!(self.run_read_only(&command)?, Reply::Simple("QUEUED".into()));
         }
         match self.run("EXEC")? {
             Reply::Null => Err(Failure::Rejected("WATCH conflict".into())),

@@ -40,7 +40,7 @@ pub(super) struct Operation<I, O> {
 
 impl<I, O> Operation<I, O> {
     /// An operation of a hand-written history, with times in seconds.
-    pub(super) fn during(invoked: u64, completed: u64, input: I, outcome: Outcome<O>) -> Self {
+    pub(super) fn with_times(invoked: u64, completed: u64, input: I, outcome: Outcome<O>) -> Self {
         let [invoked, completed] = [invoked, completed].map(Duration::from_secs);
         Operation { node: 0, invoked, completed, input, outcome }
     }

@@ -17,9 +17,9 @@ pub(crate) struct Client {
     /// The node that the client is connected to.
     pub(crate) node: usize,
     pub(crate) worker: usize,
-    pub(crate) waiting: Vec<Tag>,
+    pub(crate) pending_tags: Vec<Tag>,
     /// Queued operations, which run before any new one is generated.
-    pub(crate) next: Vec<PlannedOperation>,
+    pub(crate) queued: Vec<PlannedOperation>,
     /// Whether the queued operations run without think time.
     pub(crate) skips_think_time: bool,
     retries: u32,
@@ -46,22 +46,22 @@ impl Client {
         nodes: usize,
         tag: Tag,
         planned: PlannedOperation,
-        end: OperationStatus,
+        status: OperationStatus,
     ) {
-        self.waiting.retain(|waiting| *waiting != tag);
-        match end {
+        self.pending_tags.retain(|pending| *pending != tag);
+        match status {
             OperationStatus::Done | OperationStatus::NoEffect | OperationStatus::Pending => {
                 self.retries = 0;
-                if end == OperationStatus::Done {
+                if status == OperationStatus::Done {
                     let actions = follow_up(random, planned.action, tag);
-                    self.next
+                    self.queued
                         .extend(actions.into_iter().map(|action| PlannedOperation { action, ..planned }));
                     self.skips_think_time = matches!(planned.action, Action::Set { .. })
                         && random.chance(IMMEDIATE_OVERWRITE_PER_MILLE);
                     if self.skips_think_time {
                         // The next write, through another node, must supersede the one just acknowledged.
                         self.reconnect(random, nodes);
-                        self.next.push(planned);
+                        self.queued.push(planned);
                     }
                 }
             }
@@ -73,10 +73,10 @@ impl Client {
                     self.reconnect(random, nodes);
                 }
                 // Retry an operation with an unknown outcome only if it is idempotent.
-                let is_safe_to_retry = !planned.action.is_rmw() || end == OperationStatus::Unavailable;
+                let is_safe_to_retry = !planned.action.is_rmw() || status == OperationStatus::Unavailable;
                 if is_safe_to_retry && self.retries < RETRIES_MAX {
                     self.retries += 1;
-                    self.next.push(planned);
+                    self.queued.push(planned);
                 } else {
                     self.retries = 0;
                 }
@@ -86,8 +86,8 @@ impl Client {
 
     /// Stops waiting for `tag`. Returns `false` if the client was not waiting for it.
     pub(crate) fn give_up(&mut self, random: &mut Random, nodes: usize, tag: Tag) -> bool {
-        let was_waiting = self.waiting.contains(&tag);
-        self.waiting.retain(|waiting| *waiting != tag);
+        let was_waiting = self.pending_tags.contains(&tag);
+        self.pending_tags.retain(|pending| *pending != tag);
         if was_waiting {
             self.reconnect(random, nodes);
         }
@@ -101,16 +101,16 @@ fn follow_up(random: &mut Random, action: Action, tag: Tag) -> Vec<Action> {
     match action {
         Action::Acquire => vec![Action::Release { holder: tag }],
         Action::AddMember => match random.below(100) {
-            0..50 => vec![Action::RemoveMember { of: tag }],
-            50..60 => vec![Action::RemoveMember { of: tag }, Action::RemoveMember { of: tag }],
+            0..50 => vec![Action::RemoveMember { added_by: tag }],
+            50..60 => vec![Action::RemoveMember { added_by: tag }, Action::RemoveMember { added_by: tag }],
             _ => Vec::new(),
         },
         Action::GetSiblings => {
-            let set = Action::SetSibling { from: Some(tag), ttl_ms: None };
+            let set = Action::SetSibling { context_from: Some(tag), ttl_ms: None };
             match random.below(100) {
                 0..55 => vec![set],
                 55..65 => vec![set, set],
-                65..80 => vec![Action::DeleteSiblings { from: tag }],
+                65..80 => vec![Action::DeleteSiblings { context_from: tag }],
                 _ => Vec::new(),
             }
         }

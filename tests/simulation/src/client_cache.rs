@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use gyre_cluster::level::{Consistency, Quorums};
+use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::outcome::Outcome;
-use gyre_cluster::tracking::{Invalidation, TrackingClientId};
+use gyre_cluster::tracking::{ClientId, Invalidation};
 use gyre_storage::Version;
 
 use crate::history::{Action, Key, KeyKind, Operation};
@@ -13,7 +13,7 @@ use crate::queue::Micros;
 use crate::world::World;
 
 /// All clients of a node are modeled as one tracking client.
-const READER: TrackingClientId = TrackingClientId(1);
+const TRACKING_CLIENT: ClientId = ClientId(1);
 
 /// The client-side cache entries, by node and key.
 pub(crate) type CacheEntries = BTreeMap<(usize, usize), CacheEntry>;
@@ -28,7 +28,8 @@ pub(crate) struct CacheEntry {
 
 /// Whether the client caches the result of `operation`.
 fn is_cached(operation: &Operation, kind: KeyKind) -> bool {
-    let is_strict = operation.levels.quorums == Quorums::Strict && operation.levels.read != Consistency::One;
+    let is_strict =
+        operation.levels.quorum_mode == QuorumMode::Strict && operation.levels.read != Consistency::One;
     operation.action == Action::Get && is_strict && matches!(kind, KeyKind::Register | KeyKind::String)
 }
 
@@ -40,7 +41,7 @@ impl World {
             && is_cached(operation, key.kind)
             && let Some(process) = &mut self.nodes[operation.node].process
         {
-            let evicted = process.tracked_keys.begin_read(key.key_ref(), READER, usize::MAX);
+            let evicted = process.tracked_keys.begin_read(key.key_ref(), TRACKING_CLIENT, usize::MAX);
             assert_eq!(evicted, None);
         }
     }
@@ -63,7 +64,7 @@ impl World {
         {
             let record = if let Outcome::Record(record) = outcome { Some(record) } else { None };
             let hash = self.plan.keys[key].key_ref().hash64();
-            let is_fresh = process.tracked_keys.finish_read(hash, READER, record, wall);
+            let is_fresh = process.tracked_keys.finish_read(hash, TRACKING_CLIENT, record, wall);
             // The client drops its old entry, whether or not the read returned a new value.
             self.cache_entries.remove(&(node, key));
             if let Some(record) = record.filter(|_| is_fresh) {
@@ -93,7 +94,7 @@ impl World {
     /// Checks the staleness of all cache entries for `key`.
     fn check_staleness(&mut self, key: usize) -> Result<(), String> {
         let now = self.env.queue.now();
-        let bound = self.env.settings.staleness.as_micros() as Micros;
+        let bound = self.env.settings.tracking_staleness.as_micros() as Micros;
         let newest = self.checkers.strict_read_lower_bound(key);
         for node in 0..self.plan.nodes {
             let Some(entry) = self.cache_entries.get_mut(&(node, key)) else { continue };

@@ -31,7 +31,7 @@ pub(crate) struct PendingCommit {
 pub(crate) struct CommitWaiter {
     pub(crate) ticket: Ticket,
     /// For a string write or a deletion, the key hash and the row's timestamp.
-    pub(crate) string: Option<(u64, Hlc)>,
+    pub(crate) register_write: Option<(u64, Hlc)>,
 }
 
 impl Node {
@@ -43,21 +43,25 @@ impl Node {
         let rows = std::mem::take(&mut pending.rows);
         let hints = std::mem::take(&mut pending.hints);
         pending.is_scheduled = false;
-        let stored = process.store.commit(&mut pending.batch).map_err(|error| match error {
+        let result = process.store.commit(&mut pending.batch).map_err(|error| match error {
             StorageError::Full { .. } => Reason::LOCAL_DISK_FULL,
             _ => Reason::Storage,
         });
-        let is_stored = stored.is_ok();
+        let is_stored = result.is_ok();
         let row_ids = std::mem::take(&mut pending.row_ids);
         if is_stored {
-            env.receipts.stored(self.index, row_ids, env.queue.now());
+            env.receipts.record_stored(self.index, row_ids, env.queue.now());
         }
         for hint in hints {
-            if is_stored { env.handoff.hint_stored(hint) } else { env.handoff.exempt(hint.key, hint.version) }
+            if is_stored {
+                env.handoff.hint_stored(hint);
+            } else {
+                env.handoff.exempt_row(hint.key, hint.version);
+            }
         }
-        process.distortion.committed(rows);
+        process.distortion.record_committed(rows);
         env.commits += 1;
-        self.notify_waiters(env, worker, waiters, stored);
+        self.notify_waiters(env, worker, waiters, result);
     }
 
     fn notify_waiters(
@@ -65,16 +69,16 @@ impl Node {
         env: &mut Env,
         worker: usize,
         waiters: Vec<CommitWaiter>,
-        stored: Result<(), Reason>,
+        result: Result<(), Reason>,
     ) {
         self.step(env, worker, |core, shell, now| {
-            for CommitWaiter { ticket, string } in waiters {
-                if string.is_some_and(|(hash, clock)| {
-                    stored.is_ok() && shell.store.may_have_newer_rmw(hash, clock)
+            for CommitWaiter { ticket, register_write } in waiters {
+                if register_write.is_some_and(|(hash, timestamp)| {
+                    result.is_ok() && shell.store.may_have_newer_rmw(hash, timestamp)
                 }) {
-                    core.applied_superseded(shell, now, ticket);
+                    core.on_applied_superseded(shell, now, ticket);
                 } else {
-                    core.applied(shell, now, ticket, stored);
+                    core.on_applied(shell, now, ticket, result);
                 }
             }
         });

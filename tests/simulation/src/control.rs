@@ -33,7 +33,7 @@ const JOB_TIME_MAX: Micros = 3 * MS;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Marks the tags of hint replays. The lower bits hold the node's index, then a sequence number.
-const REPLAY: u64 = 1 << 63;
+const REPLAY_TAG_BIT: u64 = 1 << 63;
 const NODE_SHIFT: u32 = 40;
 
 /// The control plane of one process.
@@ -49,8 +49,8 @@ pub(crate) struct SimControlPlane {
 }
 
 /// The node that runs the hint replay `tag`, or `None` if `tag` is a client operation.
-pub(crate) fn node_of(tag: Tag) -> Option<usize> {
-    (tag.0 & REPLAY != 0).then_some(((tag.0 & !REPLAY) >> NODE_SHIFT) as usize)
+pub(crate) fn replaying_node(tag: Tag) -> Option<usize> {
+    (tag.0 & REPLAY_TAG_BIT != 0).then_some(((tag.0 & !REPLAY_TAG_BIT) >> NODE_SHIFT) as usize)
 }
 
 impl SimControlPlane {
@@ -87,7 +87,7 @@ impl SimControlPlane {
 
 impl Node {
     /// The node's current state, as the control plane's input context.
-    pub(crate) fn context(&mut self, env: &Env) -> ControlContext {
+    pub(crate) fn control_context(&mut self, env: &Env) -> ControlContext {
         ControlContext {
             now: self.now(env.queue.now()),
             wall_us: self.clock.read_us(env.queue.now()),
@@ -96,14 +96,14 @@ impl Node {
             clients: 0,
             are_keys_tracked: env.are_keys_tracked,
             are_workers_linked: (0..env.network.nodes)
-                .all(|peer| env.network.is_linked_evenly(self.index, peer)),
+                .all(|peer| env.network.are_worker_links_consistent(self.index, peer)),
             is_stopping: false,
         }
     }
 
     /// Steps the control plane with `input`, executes its effects, and schedules its next wakeup.
-    pub(crate) fn control(&mut self, env: &mut Env, input: ControlInput) {
-        let context = self.context(env);
+    pub(crate) fn step_control(&mut self, env: &mut Env, input: ControlInput) {
+        let context = self.control_context(env);
         let Some(Process { control, .. }) = &mut self.process else { return };
         let mut effects = Vec::new();
         control.core.step(&context, input, &mut effects);
@@ -117,15 +117,15 @@ impl Node {
     }
 
     /// Handles a link from `worker` to `peer` going up or down.
-    pub(crate) fn linked(&mut self, env: &mut Env, worker: usize, peer: usize, is_linked: bool) {
+    pub(crate) fn handle_link_change(&mut self, env: &mut Env, worker: usize, peer: usize, is_linked: bool) {
         if worker == CONTROL_WORKER {
-            self.control(env, ControlInput::Linked { peer: node_id(peer), is_linked });
-            self.distort_topology(env);
+            self.step_control(env, ControlInput::LinkChanged { peer: node_id(peer), is_linked });
+            self.republish_distorted_topology(env);
         }
     }
 
     fn schedule_at(&self, env: &mut Env, at: Micros, payload: NodeEvent) {
-        env.queue.at(at, Event::Node { node: self.index, boot: self.boot, payload });
+        env.queue.at(at, Event::Node { node: self.index, generation: self.generation, payload });
     }
 
     /// Handles the control plane's timer.
@@ -133,46 +133,46 @@ impl Node {
         let Some(Process { control, .. }) = &mut self.process else { return };
         if control.wakeup_at == Some(at) {
             control.wakeup_at = None;
-            self.control(env, ControlInput::Tick);
+            self.step_control(env, ControlInput::Tick);
         }
     }
 
     fn execute_effect(&mut self, env: &mut Env, effect: ControlEffect) {
         match effect {
-            ControlEffect::Send { to, bytes } => self.send(env, to, &bytes),
+            ControlEffect::Send { to, bytes } => self.send_control_message(env, to, &bytes),
             ControlEffect::Job(job) => {
-                let took = env.random.below(JOB_TIME_MAX) * self.disk_slowdown;
-                let payload = NodeEvent::Job { job: Box::new(job), duration: took };
-                self.schedule_at(env, env.queue.now() + took, payload);
+                let duration = env.random.below(JOB_TIME_MAX) * self.disk_slowdown;
+                let payload = NodeEvent::Job { job: Box::new(job), duration };
+                self.schedule_at(env, env.queue.now() + duration, payload);
             }
-            ControlEffect::Replay { target, hint } => self.replay(env, target, &hint),
+            ControlEffect::Replay { target, hint } => self.replay_hint(env, target, &hint),
             ControlEffect::DeleteExpired { db, key } => {
                 let Some(Process { control, .. }) = &mut self.process else { return };
                 control.last_tag += 1;
-                let tag = Tag(REPLAY | (self.index as u64) << NODE_SHIFT | control.last_tag);
+                let tag = Tag(REPLAY_TAG_BIT | (self.index as u64) << NODE_SHIFT | control.last_tag);
                 self.step(env, CONTROL_WORKER, |core, shell, now| {
                     core.delete_if_expired(shell, now, tag, KeyRef::new(db, &key));
                 });
             }
             ControlEffect::Evict(_) => unreachable!("simulated nodes have no data size limit"),
             ControlEffect::PeerLiveness { peer, down } => {
-                env.suspicions += u64::from(down.is_some());
-                self.each_core(env, |core| {
+                env.peers_marked_down += u64::from(down.is_some());
+                self.for_each_coordinator(env, |core| {
                     if down.is_none() { core.clear_suspicion(peer) } else { core.suspect(peer) }
                 });
-                self.distort_topology(env);
+                self.republish_distorted_topology(env);
             }
             ControlEffect::PeerDiskSpace { peer, has_free_space } => {
-                self.each_core(env, |core| core.set_full(peer, !has_free_space));
+                self.for_each_coordinator(env, |core| core.set_disk_full(peer, !has_free_space));
             }
-            ControlEffect::HintTargets { holder: hint_holder, hint_targets: targets } => {
-                self.each_core(env, |core| core.set_hint_targets(hint_holder, targets.clone()));
+            ControlEffect::HintTargets { holder, hint_targets } => {
+                self.for_each_coordinator(env, |core| core.set_hint_targets(holder, hint_targets.clone()));
             }
             ControlEffect::Fence { epoch, is_forced } => self.fence(env, epoch, is_forced),
-            ControlEffect::Decided(plan) => self.install_plan(env, *plan),
+            ControlEffect::PlanDecided(plan) => self.install_plan(env, *plan),
             ControlEffect::ExpireMember(vote) => self.expire_member(env, vote),
-            ControlEffect::Log(ControlEvent::RepairSessionEnded { stats: moved, error, .. }) => {
-                env.rows_repaired += moved.rows_pulled + moved.rows_pushed;
+            ControlEffect::Log(ControlEvent::RepairSessionEnded { stats, error, .. }) => {
+                env.rows_repaired += stats.rows_pulled + stats.rows_pushed;
                 env.repair_sessions += u64::from(error.is_none());
             }
             ControlEffect::Dial { .. } | ControlEffect::Join { .. } | ControlEffect::Exit(_) => {
@@ -209,12 +209,14 @@ impl Node {
         let Some(process) = &self.process else { return };
         if plan > process.topology.plan {
             let topology = Topology { plan, ..process.topology.clone() };
-            self.install(env, topology);
+            self.install_topology(env, topology);
         }
     }
 
-    pub(crate) fn send(&mut self, env: &mut Env, to: NodeId, bytes: &[u8]) {
-        let Some(Process { hlc, topology, repaired, .. }) = &self.process else { return };
+    pub(crate) fn send_control_message(&mut self, env: &mut Env, to: NodeId, bytes: &[u8]) {
+        let Some(Process { hlc, topology, repaired_key_hashes: repaired, .. }) = &self.process else {
+            return;
+        };
         let document;
         let mut message = Message::decode(bytes).expect("the control plane encodes valid messages");
         if let Message::Topology { .. } = message {
@@ -224,17 +226,17 @@ impl Node {
             message = Message::Topology { bytes: &document };
         }
         if let Message::Changes { changes, .. } = &mut message
-            && let Some(known) = &mut changes.changes
+            && let Some(changed_keys) = &mut changes.changes
         {
             // Planted bug: omit the invalidations of repaired keys. Without the bug, the set is empty.
-            known.retain(|change| !repaired.contains(&KeyRef::new(change.db, &change.key).hash64()));
+            changed_keys.retain(|change| !repaired.contains(&KeyRef::new(change.db, &change.key).hash64()));
         }
         let at = WorkerAddress { node: self.index, worker: CONTROL_WORKER };
-        let Env { queue, random, network, node_indices: names, .. } = env;
-        network.send(queue, random, at, names[&to], &message, hlc.now());
+        let Env { queue, random, network, node_indices, .. } = env;
+        network.send(queue, random, at, node_indices[&to], &message, hlc.now());
     }
 
-    pub(crate) fn each_core(
+    pub(crate) fn for_each_coordinator(
         &mut self,
         env: &mut Env,
         call: impl Fn(&mut gyre_cluster::coordinator::Coordinator),
@@ -244,7 +246,7 @@ impl Node {
         }
     }
 
-    fn replay(&mut self, env: &mut Env, target: NodeId, hint: &Hint) {
+    fn replay_hint(&mut self, env: &mut Env, target: NodeId, hint: &Hint) {
         let Some(Process { store, control, .. }) = &mut self.process else { return };
         if env.mutation == Some(Mutation::HintDroppedEarly) {
             let _ = store.drop_hints(target.0, std::slice::from_ref(hint));
@@ -252,12 +254,12 @@ impl Node {
         control.last_tag += 1;
         let number = control.last_tag;
         control.replays.insert(number, (target, hint.clone()));
-        let tag = Tag(REPLAY | (self.index as u64) << NODE_SHIFT | number);
+        let tag = Tag(REPLAY_TAG_BIT | (self.index as u64) << NODE_SHIFT | number);
         self.step(env, CONTROL_WORKER, |core, shell, now| {
             let since = shell.store.first_missed(target.0, hint.key());
             core.replay(shell, now, tag, (target, since), hint.key());
         });
-        env.replayed += 1;
+        env.hints_replayed += 1;
     }
 
     /// Handles the end of a hint replay.
@@ -266,7 +268,7 @@ impl Node {
         let Some(Process { control, .. }) = &mut self.process else { return };
         let Some((target, hint)) = control.replays.remove(&number) else { return };
         let record = if let Outcome::Replayed(record) = outcome { Some(record) } else { None };
-        self.control(env, ControlInput::Replayed { target, hint, record });
+        self.step_control(env, ControlInput::Replayed { target, hint, record });
     }
 
     /// Runs store maintenance. If the store has failed, filled up or recovered, notifies the workers and the
@@ -277,34 +279,34 @@ impl Node {
         let state = StoreHealth::of(store);
         if std::mem::replace(&mut control.reported_store_state, state) != state {
             env.disks_filled += u64::from(state == StoreHealth::Full);
-            self.each_core(env, |core| core.set_store(state));
-            self.control(env, ControlInput::Tick);
+            self.for_each_coordinator(env, |core| core.set_store_health(state));
+            self.step_control(env, ControlInput::Tick);
         }
     }
 
     /// Whether this node has completed anti-entropy for all its slots with all their replicas since `clock`,
     /// and no slot is marked for repair.
-    pub(crate) fn has_repaired_since(&self, ring: &Ring, clock: Hlc) -> bool {
+    pub(crate) fn has_repaired_since(&self, ring: &Ring, timestamp: Hlc) -> bool {
         let Some(process) = &self.process else { return false };
         let is_marked = process.store.marked_slots().map_or(true, |marks| !marks.is_empty());
         let verified = process.control.core.verified();
         let is_verified = |slot: Slot| {
-            let known = verified.slot(ring, node_id(self.index), slot);
-            known.is_none_or(|known| known.min_time() >= clock)
+            let verification = verified.slot(ring, node_id(self.index), slot);
+            verification.is_none_or(|verification| verification.min_time() >= timestamp)
         };
         !is_marked && (0..SLOTS).all(is_verified)
     }
 
     /// Describes a record that is still on disk although it was deleted or expired at `clock`. Returns `None`
     /// if there is none.
-    pub(crate) fn leftover_tombstone(&self, now: Micros, clock: Hlc) -> Option<String> {
+    pub(crate) fn describe_leftover_tombstone(&self, now: Micros, timestamp: Hlc) -> Option<String> {
         let page =
             self.with_store(|store| store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, true)).ok()?;
         let has_rows = |name: &[u8], record: &Record| record.rows(KeyRef::new(0, name)).next().is_some();
         let (_, name, record) = page.entries.into_iter().find(|(_, name, record)| {
-            has_rows(name, record) && !has_rows(name, &record.apply_gc_watermark(clock))
+            has_rows(name, record) && !has_rows(name, &record.apply_gc_watermark(timestamp))
         })?;
-        let (name, status) = (String::from_utf8_lossy(&name), self.status(now));
+        let (name, status) = (String::from_utf8_lossy(&name), self.repair_and_gc_status(now));
         Some(format!(
             "node {} has not purged {record:?} of {name}, which was deleted or expired long ago: {status}",
             self.index
@@ -312,7 +314,7 @@ impl Node {
     }
 
     /// The anti-entropy and tombstone GC status, for failure messages.
-    pub(crate) fn status(&self, now: Micros) -> String {
+    pub(crate) fn repair_and_gc_status(&self, now: Micros) -> String {
         let Some(process) = &self.process else { return "the node is not running".into() };
         let status = process.control.core.status(process.hlc.at(MonoMicros(now)));
         format!("{:?} {:?}", status.repair, status.gc)

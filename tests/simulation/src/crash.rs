@@ -15,11 +15,11 @@ use crate::runner::SeedFailure;
 use crate::world::World;
 
 /// The time of the first crash.
-const FIRST_AT: Micros = 10 * SECOND;
+const FIRST_CRASH_AT: Micros = 10 * SECOND;
 /// The downtime: long enough for fallbacks to replace both nodes.
 const DOWNTIME: std::ops::Range<Micros> = 500 * MS..1_500 * MS;
 /// The time between two crashes. Hints from the previous crash are often still pending.
-const GAP: std::ops::Range<Micros> = 4 * SECOND..16 * SECOND;
+const CRASH_GAP: std::ops::Range<Micros> = 4 * SECOND..16 * SECOND;
 /// The maximum number of stale reads listed in the report.
 const EXAMPLES_MAX: usize = 20;
 
@@ -33,7 +33,7 @@ pub struct CrashReport {
     /// The number of successful reads.
     pub reads: u64,
     /// The number of reads that missed a write or increment acknowledged before they started.
-    pub stale: u64,
+    pub stale_reads: u64,
     /// Descriptions of the first stale reads.
     pub examples: Vec<String>,
 }
@@ -44,21 +44,22 @@ pub struct CrashReport {
 /// [`SeedFailure`] if a checker finds a violation.
 pub fn crash(seed: u64, nodes: usize) -> Result<CrashReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_crash(seed, nodes));
-    world.env.queue.after(FIRST_AT, Event::Fault(FaultEvent::Crash));
+    world.env.queue.after(FIRST_CRASH_AT, Event::Fault(FaultEvent::CrashTwo));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let mut report = CrashReport { run, crashes: world.crashes, ..CrashReport::default() };
     let mut keys: BTreeMap<usize, Vec<&Operation>> = BTreeMap::new();
     for operation in world.history.all().iter().filter(|operation| operation.client.is_some()) {
         keys.entry(operation.key).or_default().push(operation);
     }
-    keys.iter().for_each(|(&key, operations)| report.count(world.plan.keys[key].kind, operations));
+    keys.iter()
+        .for_each(|(&key, operations)| report.count_stale_reads(world.plan.keys[key].kind, operations));
     Ok(report)
 }
 
 impl World {
     /// Kills two processes at about the same time, and schedules the next crash.
     pub(crate) fn crash_two(&mut self) {
-        if self.is_healing {
+        if self.are_faults_stopped {
             return;
         }
         // From now on, stale reads are counted instead of failing the run.
@@ -72,26 +73,27 @@ impl World {
             self.schedule_fault(delay, FaultEvent::Kill(node, downtime));
         }
         self.crashes += 1;
-        let gap = self.env.random.within(GAP);
-        self.schedule_fault(longest + gap, FaultEvent::Crash);
+        let gap = self.env.random.within(CRASH_GAP);
+        self.schedule_fault(longest + gap, FaultEvent::CrashTwo);
     }
 }
 
 impl CrashReport {
     /// Counts the stale reads of one key. A read must observe every write acknowledged before it started.
-    fn count(&mut self, kind: KeyKind, operations: &[&Operation]) {
-        let done = || operations.iter().filter(|operation| operation.end == OperationStatus::Done);
+    fn count_stale_reads(&mut self, kind: KeyKind, operations: &[&Operation]) {
+        let done = || operations.iter().filter(|operation| operation.status == OperationStatus::Done);
         for read in done().filter(|operation| operation.action == Action::Get) {
             let is_before = |write: &&&Operation| !write.action.is_read() && write.ended_at < read.started_at;
             let before = || done().filter(is_before);
             let newest = before().max_by_key(|write| write.version);
-            let added = |write: &&Operation| if let Action::Add { delta } = write.action { delta } else { 0 };
+            let increment_of =
+                |write: &&Operation| if let Action::Increment { delta } = write.action { delta } else { 0 };
             let is_stale = match kind {
-                KeyKind::Counter => read.count < Some(before().map(added).sum()),
+                KeyKind::Counter => read.counter_value < Some(before().map(increment_of).sum()),
                 _ => newest.is_some_and(|write| read.version < write.version),
             };
             self.reads += 1;
-            self.stale += u64::from(is_stale);
+            self.stale_reads += u64::from(is_stale);
             if is_stale && self.examples.len() < EXAMPLES_MAX {
                 let written = newest.map(ToString::to_string).unwrap_or_default();
                 self.examples.push(format!("{written}\n{read}"));
@@ -102,8 +104,11 @@ impl CrashReport {
 
 impl fmt::Display for CrashReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let CrashReport { run, crashes, reads, stale, examples } = self;
-        writeln!(f, "{crashes} two-node crashes: {stale} of {reads} reads missed an acknowledged write")?;
+        let CrashReport { run, crashes, reads, stale_reads, examples } = self;
+        writeln!(
+            f,
+            "{crashes} two-node crashes: {stale_reads} of {reads} reads missed an acknowledged write"
+        )?;
         examples.iter().try_for_each(|operation| writeln!(f, "{operation}"))?;
         write!(f, "{run}")
     }

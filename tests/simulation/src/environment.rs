@@ -47,7 +47,7 @@ pub(crate) struct Env {
     /// The pending invalidations, by node.
     pub(crate) invalidations: Vec<(usize, Invalidation)>,
     /// Operations that have ended and whose clients are not yet notified.
-    pub(crate) finished: Vec<(Tag, Outcome)>,
+    pub(crate) finished_operations: Vec<(Tag, Outcome)>,
     /// The incarnation of each node's process, as sent in its handshake.
     pub(crate) incarnations: Vec<u64>,
     pub(crate) node_indices: BTreeMap<NodeId, usize>,
@@ -55,7 +55,7 @@ pub(crate) struct Env {
     pub(crate) topology: Arc<Topology>,
     pub(crate) rings: Rings,
     /// How often a node marked a peer as down.
-    pub(crate) suspicions: u64,
+    pub(crate) peers_marked_down: u64,
     /// How often a worker marked a peer as unresponsive because its link had stalled.
     pub(crate) link_stalls: u64,
     /// How often a disk was found full.
@@ -67,18 +67,18 @@ pub(crate) struct Env {
     /// Batches committed.
     pub(crate) commits: u64,
     /// Records sent by hinted handoff.
-    pub(crate) replayed: u64,
+    pub(crate) hints_replayed: u64,
     /// The tombstone grace period. `None` disables tombstone GC.
     pub(crate) grace: Option<Micros>,
     /// The slots that have keys.
     pub(crate) slots: Vec<Slot>,
     /// For each slot, the highest GC watermark up to which some replica hides deleted and expired rows.
     gc_watermark: BTreeMap<Slot, Hlc>,
-    pub(crate) purged: u64,
+    pub(crate) keys_purged: u64,
     /// The settings of all nodes.
     pub(crate) settings: ControlSettings,
     /// Rows removed by the expiry sweeper.
-    pub(crate) swept: u64,
+    pub(crate) rows_swept: u64,
     /// The anti-entropy interval, or `None` while anti-entropy is disabled.
     pub(crate) repair_interval: Option<Micros>,
     /// Completed anti-entropy sessions.
@@ -90,7 +90,7 @@ pub(crate) struct Env {
     /// The number of commits per thousand that are slow.
     slow_commits_per_mille: u64,
     /// The ring plan decided for each epoch.
-    plans: BTreeMap<u64, RingPlan>,
+    ring_plans: BTreeMap<u64, RingPlan>,
     /// Whether two nodes use different plans for the same epoch.
     pub(crate) has_conflicting_plans: bool,
 }
@@ -109,30 +109,30 @@ impl Env {
             merged_siblings: Vec::new(),
             are_keys_tracked: plan.has_client_caching,
             invalidations: Vec::new(),
-            finished: Vec::new(),
+            finished_operations: Vec::new(),
             incarnations: vec![0; plan.nodes],
             node_indices: (0..plan.nodes).map(|index| (node_id(index), index)).collect(),
             rings: topology.plan.rings(),
             topology,
-            suspicions: 0,
+            peers_marked_down: 0,
             link_stalls: 0,
             disks_filled: 0,
             are_most_clocks_correct: plan.are_most_clocks_correct(),
             undetected_clock_errors: 0,
             commits: 0,
-            replayed: 0,
+            hints_replayed: 0,
             grace: plan.grace,
             slots: slots_of(&plan.keys),
             gc_watermark: BTreeMap::new(),
-            purged: 0,
+            keys_purged: 0,
             settings: settings(plan),
-            swept: 0,
+            rows_swept: 0,
             repair_interval: plan.repair_interval,
             repair_sessions: 0,
             rows_repaired: 0,
             has_idle_ticks: plan.has_idle_ticks,
             slow_commits_per_mille: plan.slow_commits_per_mille,
-            plans: BTreeMap::new(),
+            ring_plans: BTreeMap::new(),
             has_conflicting_plans: false,
         }
     }
@@ -144,14 +144,14 @@ impl Env {
 
     /// Records that a node has adopted `plan`.
     pub(crate) fn record_plan(&mut self, plan: &RingPlan) {
-        let known = self.plans.entry(plan.epoch).or_insert_with(|| plan.clone());
-        self.has_conflicting_plans |= known != plan;
+        let first_plan = self.ring_plans.entry(plan.epoch).or_insert_with(|| plan.clone());
+        self.has_conflicting_plans |= first_plan != plan;
     }
 
     /// Records that a replica hides deleted and expired rows up to the GC watermark `clock`.
-    pub(crate) fn raise_gc_watermark(&mut self, slot: Slot, clock: Hlc) {
+    pub(crate) fn raise_gc_watermark(&mut self, slot: Slot, timestamp: Hlc) {
         let gc_watermark = self.gc_watermark.entry(slot).or_default();
-        *gc_watermark = clock.max(*gc_watermark);
+        *gc_watermark = timestamp.max(*gc_watermark);
     }
 
     /// The highest GC watermark up to which some replica of `slot` hides deleted and expired rows.
@@ -179,7 +179,7 @@ fn settings(plan: &RunPlan) -> ControlSettings {
     let window = |grace| Duration::from_micros(grace / GRACE_TO_HINT_WINDOW_RATIO);
     ControlSettings {
         // Without tombstone GC, the grace period never ends.
-        grace: plan.grace.map_or(Duration::MAX, Duration::from_micros),
+        tombstone_grace: plan.grace.map_or(Duration::MAX, Duration::from_micros),
         hint_window: plan.grace.map_or(defaults.hint_window, window),
         repair_interval: Duration::from_micros(plan.repair_interval.unwrap_or_default()),
         sweep_interval: Duration::from_micros(plan.sweep_interval),

@@ -5,7 +5,7 @@ use gyre_cluster::control::StorageJob;
 use gyre_cluster::coordinator::{OpId, Tag, Ticket};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::ScanRange;
-use gyre_cluster::topology::Databases;
+use gyre_cluster::topology::DatabaseRange;
 use gyre_storage::{SlotSet, Version};
 
 use crate::fault::FaultEvent;
@@ -24,13 +24,13 @@ pub(crate) enum Event {
     /// The owner of a disconnected link tries to reconnect.
     Dial { link: LinkIndex },
     /// A worker-local event. Ignored if the node has restarted since it was scheduled.
-    Worker { at: WorkerAddress, boot: u32, payload: WorkerEvent },
+    Worker { at: WorkerAddress, generation: u32, payload: WorkerEvent },
     /// A node-local event. Ignored if the node has restarted since it was scheduled.
-    Node { node: usize, boot: u32, payload: NodeEvent },
+    Node { node: usize, generation: u32, payload: NodeEvent },
     /// A client's operation reaches its node.
     Invoke { node: usize, tag: Tag },
     /// A client takes its next step.
-    Client { client: usize },
+    ClientStep { client: usize },
     /// A client's timeout for an operation expires.
     ClientTimeout { tag: Tag },
     /// A fault starts or ends.
@@ -49,13 +49,13 @@ pub(crate) enum WorkerEvent {
     /// A timer of the worker's coordinator is due.
     Tick { at: u64 },
     /// A record was read from the disk.
-    Record { ticket: Ticket, key: KeyBuf },
+    RecordRead { ticket: Ticket, key: KeyBuf },
     /// A page of keys was scanned.
-    Page { ticket: Ticket, range: ScanRange },
+    PageScanned { ticket: Ticket, range: ScanRange },
     /// The keys of some slots were counted.
-    Count { ticket: Ticket, slots: SlotSet },
+    KeysCounted { ticket: Ticket, slots: SlotSet },
     /// A flush version was persisted.
-    FlushVersion { ticket: Ticket, databases: Databases, version: Version },
+    FlushVersionStored { ticket: Ticket, databases: DatabaseRange, version: Version },
     /// An operation has acquired the lock that it waited for.
     Locked { op: OpId, key_hash: u64 },
 }
@@ -86,42 +86,44 @@ impl Event {
             }
             Event::Worker { at, .. } => Some(at.node),
             Event::Node { node, .. } | Event::Invoke { node, .. } => Some(*node),
-            Event::Client { .. } | Event::ClientTimeout { .. } | Event::Fault(_) | Event::Flush => None,
+            Event::ClientStep { .. } | Event::ClientTimeout { .. } | Event::Fault(_) | Event::Flush => None,
         }
     }
 
     /// Adds this event to the hash of the event trace.
-    pub(crate) fn fold_into<E>(&self, queue: &mut Queue<E>) {
+    pub(crate) fn add_to_trace_hash<E>(&self, queue: &mut Queue<E>) {
         let (kind, detail) = match self {
             Event::Packet(packet) => {
-                queue.fold_bytes(&packet.bytes);
-                queue.fold(packet.clock.0);
+                queue.hash_bytes(&packet.bytes);
+                queue.hash_word(packet.clock.0);
                 (1, u64::from(packet.link.0))
             }
             Event::LinkTimeout { link, .. } => (2, u64::from(link.0)),
             Event::LinkBroken { link, .. } => (3, u64::from(link.0)),
             Event::Dial { link } => (4, u64::from(link.0)),
-            Event::Worker { at, payload, .. } => (5, (at.node * 64 + at.worker * 32 + payload.code()) as u64),
+            Event::Worker { at, payload, .. } => {
+                (5, (at.node * 64 + at.worker * 32 + payload.trace_code()) as u64)
+            }
             Event::Node { node, .. } => (6, *node as u64),
             Event::Invoke { tag, .. } => (7, tag.0),
-            Event::Client { client } => (8, *client as u64),
+            Event::ClientStep { client } => (8, *client as u64),
             Event::ClientTimeout { tag } => (9, tag.0),
             Event::Fault(_) => (10, 0),
             Event::Flush => (11, 0),
         };
-        queue.fold(kind << 56 | detail);
+        queue.hash_word(kind << 56 | detail);
     }
 }
 
 impl WorkerEvent {
-    fn code(&self) -> usize {
+    fn trace_code(&self) -> usize {
         match self {
             WorkerEvent::Commit => 1,
             WorkerEvent::Tick { .. } => 2,
-            WorkerEvent::Record { .. } => 3,
-            WorkerEvent::Page { .. } => 4,
-            WorkerEvent::Count { .. } => 5,
-            WorkerEvent::FlushVersion { .. } => 6,
+            WorkerEvent::RecordRead { .. } => 3,
+            WorkerEvent::PageScanned { .. } => 4,
+            WorkerEvent::KeysCounted { .. } => 5,
+            WorkerEvent::FlushVersionStored { .. } => 6,
             WorkerEvent::Locked { .. } => 7,
             WorkerEvent::EarlyAcknowledgment => 8,
         }

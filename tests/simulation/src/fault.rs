@@ -81,7 +81,7 @@ pub(crate) enum FaultEvent {
     /// Injects a random fault and schedules the next one.
     Inject,
     /// Partitions the cluster into two halves for the given time.
-    Split(Micros),
+    PartitionInHalf(Micros),
     /// Unblocks these (sender, receiver) pairs.
     Unblock(Vec<(usize, usize)>),
     /// A frozen link resumes delivery.
@@ -91,7 +91,7 @@ pub(crate) enum FaultEvent {
     /// A node or a link becomes unresponsive for a while.
     Freeze,
     /// Two processes are killed.
-    Crash,
+    CrashTwo,
     /// A random node goes down for a long time.
     LongOutage,
     /// An operator requests a ring change.
@@ -112,9 +112,9 @@ pub(crate) enum FaultEvent {
 
 impl World {
     /// Starts or ends a fault.
-    pub(crate) fn fault(&mut self, event: FaultEvent) {
+    pub(crate) fn handle_fault_event(&mut self, event: FaultEvent) {
         match event {
-            FaultEvent::Inject if self.is_healing => {}
+            FaultEvent::Inject if self.are_faults_stopped => {}
             FaultEvent::Inject => {
                 let kind = self.plan.faults.clone();
                 let kind = self.env.random.pick(&kind);
@@ -122,7 +122,7 @@ impl World {
                 let gap = self.env.random.log_uniform(self.plan.fault_gap.clone());
                 self.schedule_fault(gap, FaultEvent::Inject);
             }
-            FaultEvent::Split(duration) => {
+            FaultEvent::PartitionInHalf(duration) => {
                 let half = self.plan.nodes / 2;
                 let pairs =
                     (0..half).flat_map(|a| (half..self.plan.nodes).flat_map(move |b| [(a, b), (b, a)]));
@@ -138,11 +138,11 @@ impl World {
             }
             FaultEvent::RestoreSpeed(node) => self.set_slowdown(node, 1),
             FaultEvent::Freeze => self.inject_freeze(),
-            FaultEvent::Crash => self.crash_two(),
+            FaultEvent::CrashTwo => self.crash_two(),
             FaultEvent::LongOutage => self.start_long_outage(),
             FaultEvent::RingChange => self.request_random_ring_change(),
             FaultEvent::Kill(node, duration) => self.kill(node, duration),
-            FaultEvent::Start(node) => self.start(node),
+            FaultEvent::Start(node) => self.start_node(node),
             FaultEvent::Rejoin(node) => self.rejoin(node),
             FaultEvent::Resume(node) => self.resume(node),
             FaultEvent::ResetClock(node) => {
@@ -165,7 +165,7 @@ impl World {
     fn inject(&mut self, kind: FaultKind) {
         let node = self.env.random.index(self.plan.nodes);
         let duration = self.duration();
-        self.env.queue.fold(kind as u64 * 1_000 + node as u64);
+        self.env.queue.hash_word(kind as u64 * 1_000 + node as u64);
         self.faults_injected += 1;
         match kind {
             FaultKind::Partitions => self.partition(duration, false),
@@ -182,7 +182,7 @@ impl World {
                 self.schedule_fault(duration, FaultEvent::RestoreSpeed(node));
             }
             FaultKind::Kills => self.kill(node, duration),
-            FaultKind::PowerLosses if self.may_lose_rows(node) => self.lose_power(node, duration),
+            FaultKind::PowerLosses if self.may_lose_unsynced_data(node) => self.lose_power(node, duration),
             FaultKind::PowerLosses => {}
             FaultKind::RestartStorms => self.restart_storm(),
             FaultKind::Pauses => self.pause(node, duration),
@@ -196,9 +196,9 @@ impl World {
                 self.nodes[node].clock.set_drift(now, drift);
                 self.schedule_fault(duration.min(240 * SECOND), FaultEvent::ResetClock(node));
             }
-            FaultKind::SyncFailures if self.may_lose_rows(node) => {
+            FaultKind::SyncFailures if self.may_lose_unsynced_data(node) => {
                 self.nodes[node].disk.fail_syncs(true);
-                self.unsafe_disks.insert(node);
+                self.nodes_with_failed_sync.insert(node);
                 self.schedule_fault(duration, FaultEvent::RepairDisk(node));
             }
             FaultKind::SyncFailures => {}
@@ -267,14 +267,14 @@ impl World {
 
     fn kill(&mut self, node: usize, duration: Micros) {
         if self.nodes[node].process.is_some() {
-            self.stop(node, 50 * MS);
+            self.stop_node(node, 50 * MS);
             self.schedule_fault(duration, FaultEvent::Start(node));
         }
     }
 
     /// Takes one node at a time down for a long period.
     fn start_long_outage(&mut self) {
-        if self.is_healing {
+        if self.are_faults_stopped {
             return;
         }
         let (durations, grace) = (self.plan.outage_durations.clone(), self.plan.grace.unwrap_or(HOUR));
@@ -287,8 +287,8 @@ impl World {
             let node = self.env.random.index(self.plan.nodes);
             self.kill(node, duration);
         }
-        let pause = self.env.random.within(grace / 8..grace);
-        self.schedule_fault(duration + pause, FaultEvent::LongOutage);
+        let gap = self.env.random.within(grace / 8..grace);
+        self.schedule_fault(duration + gap, FaultEvent::LongOutage);
     }
 
     fn restart_storm(&mut self) {
@@ -301,15 +301,15 @@ impl World {
 
     fn lose_power(&mut self, node: usize, duration: Micros) {
         if self.nodes[node].process.is_some() {
-            self.stop(node, 10 * SECOND);
-            self.lose_rows(node);
+            self.stop_node(node, 10 * SECOND);
+            self.lose_unsynced_data(node);
             self.schedule_fault(duration, FaultEvent::Start(node));
         }
     }
 
     fn lose_disk(&mut self, node: usize, duration: Micros) {
-        self.stop(node, 10 * SECOND);
-        self.lose_all_rows(node);
+        self.stop_node(node, 10 * SECOND);
+        self.replace_disk(node);
         self.schedule_fault(duration, FaultEvent::Start(node));
     }
 
@@ -333,7 +333,7 @@ impl World {
     }
 
     /// Starts a machine, unless it is running.
-    fn start(&mut self, node: usize) {
+    fn start_node(&mut self, node: usize) {
         if self.nodes[node].process.is_some() {
             return;
         }
@@ -347,12 +347,12 @@ impl World {
     fn repair_disk(&mut self, node: usize) {
         self.nodes[node].disk.set_free_bytes(None);
         self.nodes[node].disk_slowdown = 1;
-        if self.unsafe_disks.remove(&node) {
+        if self.nodes_with_failed_sync.remove(&node) {
             // Data written before a failed sync may be lost, even if the OS still returns it.
-            self.stop(node, 50 * MS);
-            self.lose_rows(node);
+            self.stop_node(node, 50 * MS);
+            self.lose_unsynced_data(node);
         } else if self.nodes[node].is_poisoned() {
-            self.stop(node, 50 * MS);
+            self.stop_node(node, 50 * MS);
         }
         self.schedule_fault(SECOND, FaultEvent::Start(node));
     }
@@ -360,17 +360,17 @@ impl World {
     /// Whether `node` may lose its unsynced data without violating the fsync policy's guarantee. Under
     /// `everysec`, a row is safe unless all nodes that acknowledged it lose it within the same second. So no
     /// other node may have lost rows since this node last synced, or be about to.
-    fn may_lose_rows(&self, node: usize) -> bool {
+    fn may_lose_unsynced_data(&self, node: usize) -> bool {
         if self.plan.grace.is_some() && !self.is_fully_replicated() {
             // A node that is down may expire, and its data is then discarded.
             return false;
         }
         match self.plan.fsync {
-            FsyncPolicy::Always | FsyncPolicy::No => self.unsafe_disks.is_empty(),
+            FsyncPolicy::Always | FsyncPolicy::No => self.nodes_with_failed_sync.is_empty(),
             FsyncPolicy::EverySecond => {
                 let last_loss = self.rows_lost_at.iter().enumerate().filter(|(other, _)| *other != node);
                 let last_loss = last_loss.filter_map(|(_, at)| *at).max();
-                self.unsafe_disks.is_empty() && last_loss.is_none_or(|at| self.synced_at[node] > at)
+                self.nodes_with_failed_sync.is_empty() && last_loss.is_none_or(|at| self.synced_at[node] > at)
             }
         }
     }
@@ -390,13 +390,15 @@ impl World {
     /// Whether `node` may lose its disk. At most one replica of a key may lose its data, so all disk losses
     /// of a run hit the same node. The other replicas must form a majority.
     fn may_lose_disk(&self, node: usize) -> bool {
-        let is_first = self.disks_lost.iter().all(|other| *other == node);
-        is_first && self.plan.nodes.min(self.plan.replication) >= 3 && self.may_lose_rows(node)
+        let is_only_victim = self.disks_lost.iter().all(|other| *other == node);
+        is_only_victim
+            && self.plan.nodes.min(self.plan.replication_factor) >= 3
+            && self.may_lose_unsynced_data(node)
     }
 
     /// Ends all faults at once.
     pub(crate) fn heal(&mut self) {
-        self.is_healing = true;
+        self.are_faults_stopped = true;
         let now = self.env.queue.now();
         for from in 0..self.plan.nodes {
             for to in 0..self.plan.nodes {
@@ -412,8 +414,8 @@ impl World {
         }
         let crate::environment::Env { queue, random, network, .. } = &mut self.env;
         network.thaw_all(queue, random);
-        self.env.network.network_conditions.loss_per_mille = 0;
-        self.env.network.network_conditions.queue_full_per_10k = 0;
-        self.env.network.network_conditions.tail_per_mille = 0;
+        self.env.network.conditions.loss_per_mille = 0;
+        self.env.network.conditions.queue_full_per_10k = 0;
+        self.env.network.conditions.tail_per_mille = 0;
     }
 }

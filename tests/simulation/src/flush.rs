@@ -3,7 +3,7 @@
 use gyre_cluster::coordinator::Tag;
 use gyre_cluster::level::Level;
 use gyre_cluster::outcome::Outcome;
-use gyre_cluster::topology::Databases;
+use gyre_cluster::topology::DatabaseRange;
 use gyre_storage::Version;
 
 use crate::checkers::FLUSH_LEVEL;
@@ -15,7 +15,7 @@ use crate::plan::FLUSHED_DATABASE;
 use crate::world::World;
 
 /// Distinguishes flushes from operations on keys.
-const FLUSH: u64 = 1 << 62;
+const FLUSH_TAG_BIT: u64 = 1 << 62;
 
 /// For each key, the newest version known to be on enough replicas that a flush must delete it.
 pub(crate) type KnownVersions = Vec<(usize, Version)>;
@@ -31,10 +31,10 @@ impl World {
         if self.are_clients_stopped || !self.nodes[node].is_running() {
             return;
         }
-        let tag = Tag(FLUSH | self.report.flushes);
-        self.report.flushes += 1;
-        self.flushes.insert(tag.0, self.checkers.known_versions(&self.plan.keys, FLUSHED_DATABASE));
-        let (databases, level) = (Databases::one(FLUSHED_DATABASE), Level::strict(FLUSH_LEVEL));
+        let tag = Tag(FLUSH_TAG_BIT | self.report.flushes_started);
+        self.report.flushes_started += 1;
+        self.pending_flushes.insert(tag.0, self.checkers.known_versions(&self.plan.keys, FLUSHED_DATABASE));
+        let (databases, level) = (DatabaseRange::single(FLUSHED_DATABASE), Level::strict(FLUSH_LEVEL));
         self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
             core.flush(shell, now, tag, databases, level);
         });
@@ -42,14 +42,14 @@ impl World {
 
     /// Handles the end of a flush.
     pub(crate) fn finish_flush(&mut self, tag: Tag, outcome: &Outcome) {
-        let known = self.flushes.remove(&tag.0).unwrap_or_default();
+        let known_versions = self.pending_flushes.remove(&tag.0).unwrap_or_default();
         match outcome {
             Outcome::Written(_) => {
-                self.report.flushed += 1;
-                self.checkers.flushed(known);
+                self.report.flushes_acknowledged += 1;
+                self.checkers.record_flush(known_versions);
             }
             Outcome::Failed(_) => {}
-            other => self.violated(Err(format!("a flush has the unexpected outcome {other:?}"))),
+            other => self.record_if_violation(Err(format!("a flush has the unexpected outcome {other:?}"))),
         }
     }
 }
@@ -60,12 +60,12 @@ impl Node {
     pub(crate) fn raise_flush_versions(
         &mut self,
         env: &mut Env,
-        databases: Databases,
+        databases: DatabaseRange,
         version: Version,
     ) -> bool {
         let Some(process) = &self.process else { return false };
         let mut topology = process.topology.clone();
         topology.raise_flush_versions(databases, version);
-        self.install(env, topology)
+        self.install_topology(env, topology)
     }
 }

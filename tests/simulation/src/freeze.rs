@@ -13,11 +13,11 @@ use crate::runner::SeedFailure;
 use crate::world::World;
 
 /// When the first freeze begins.
-const FIRST_AT: Micros = 10 * SECOND;
+const FIRST_FREEZE_AT: Micros = 10 * SECOND;
 /// The duration of a freeze: too short for gossip to mark a node down.
-const DURATION: std::ops::Range<Micros> = 500 * MS..12 * SECOND;
+const FREEZE_DURATION: std::ops::Range<Micros> = 500 * MS..12 * SECOND;
 /// The fault-free time between two freezes.
-const GAP: std::ops::Range<Micros> = 4 * SECOND..8 * SECOND;
+const FREEZE_GAP: std::ops::Range<Micros> = 4 * SECOND..8 * SECOND;
 /// The deadline for detecting a freeze. After it, operations that another node can serve must succeed.
 const DETECTION_TIME_MAX: Micros = SECOND;
 /// The deadline for a partitioned node to reconnect. Before it, the node may already receive requests as a
@@ -62,22 +62,22 @@ pub struct FreezeReport {
 /// [`SeedFailure`] if a checker finds a violation, such as a duplicated increment or a lost acknowledged one.
 pub fn freeze(seed: u64, nodes: usize) -> Result<FreezeReport, SeedFailure> {
     let mut world = World::new(RunPlan::for_freeze(seed, nodes));
-    world.env.queue.after(FIRST_AT, crate::event::Event::Fault(FaultEvent::Freeze));
+    world.env.queue.after(FIRST_FREEZE_AT, crate::event::Event::Fault(FaultEvent::Freeze));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let mut report = FreezeReport { run, freezes: world.freezes.len() as u64, ..FreezeReport::default() };
     let client_operations = world.history.all().iter().filter(|operation| operation.client.is_some());
-    client_operations.for_each(|operation| report.count(operation, &world.freezes));
+    client_operations.for_each(|operation| report.count_operation(operation, &world.freezes));
     Ok(report)
 }
 
 impl World {
     /// Freezes a random node or link, and schedules the next freeze.
     pub(crate) fn inject_freeze(&mut self) {
-        if self.is_healing {
+        if self.are_faults_stopped {
             return;
         }
         let (now, node) = (self.env.queue.now(), self.env.random.index(self.plan.nodes));
-        let duration = self.env.random.log_uniform(DURATION);
+        let duration = self.env.random.log_uniform(FREEZE_DURATION);
         let others = (0..self.plan.nodes).filter(|&other| other != node);
         let affects_own_clients = match self.env.random.below(4) {
             0 => {
@@ -100,34 +100,35 @@ impl World {
         };
         let node = affects_own_clients.then_some(node);
         self.freezes.push(Freeze { node, started_at: now, ended_at: now + duration });
-        let gap = self.env.random.within(GAP);
+        let gap = self.env.random.within(FREEZE_GAP);
         self.schedule_fault(duration + gap, FaultEvent::Freeze);
     }
 }
 
 impl FreezeReport {
-    fn count(&mut self, operation: &Operation, freezes: &[Freeze]) {
+    fn count_operation(&mut self, operation: &Operation, freezes: &[Freeze]) {
         let (Some(started_at), Some(ended_at)) = (operation.started_at, operation.ended_at) else { return };
         // The last freeze that had started when the operation ended.
-        let last = freezes.iter().rev().find(|freeze| freeze.started_at <= ended_at);
-        let is_on_frozen_node = last.is_some_and(|freeze| {
+        let last_freeze = freezes.iter().rev().find(|freeze| freeze.started_at <= ended_at);
+        let is_on_frozen_node = last_freeze.is_some_and(|freeze| {
             freeze.node == Some(operation.node) && started_at <= freeze.ended_at + RECONNECT_TIME_MAX
         });
         if is_on_frozen_node {
             return;
         }
         // Time spent waiting for a key lock before the freeze is not caused by the freeze.
-        let waits_since = last.map_or(started_at, |freeze| started_at.max(freeze.started_at));
-        self.latency_us_max = self.latency_us_max.max(ended_at - waits_since);
-        let is_at_start = last.is_some_and(|freeze| started_at <= freeze.started_at + DETECTION_TIME_MAX);
-        let is_after_thaw = last.is_some_and(|freeze| {
+        let waiting_since = last_freeze.map_or(started_at, |freeze| started_at.max(freeze.started_at));
+        self.latency_us_max = self.latency_us_max.max(ended_at - waiting_since);
+        let is_at_start =
+            last_freeze.is_some_and(|freeze| started_at <= freeze.started_at + DETECTION_TIME_MAX);
+        let is_after_thaw = last_freeze.is_some_and(|freeze| {
             (freeze.ended_at..=freeze.ended_at + RECONNECT_TIME_MAX).contains(&ended_at)
         });
-        match operation.end {
+        match operation.status {
             OperationStatus::Done | OperationStatus::NoEffect => self.done += 1,
             _ if is_at_start => self.failed_initially += 1,
             _ if is_after_thaw => self.failed_after_thaw += 1,
-            _ => self.failed_otherwise.push(format!("{operation} {last:?}")),
+            _ => self.failed_otherwise.push(format!("{operation} {last_freeze:?}")),
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::world::World;
 /// When the operator requests that the new nodes join.
 const JOIN_AT: Micros = 20 * SECOND;
 /// The duration of the partition.
-const SPLIT_FOR: Micros = 60 * SECOND;
+const PARTITION_DURATION: Micros = 60 * SECOND;
 /// The deadline for each transition step.
 const STEP_TIME_MAX: Micros = 15 * MINUTE;
 
@@ -46,17 +46,17 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
     let owners = world.plan.owners;
     let failure = |message| SeedFailure { seed, message };
     world.run_until(JOIN_AT).map_err(failure)?;
-    let before = world.env.network.sent;
+    let before = world.env.network.control_traffic;
     for member in owners..nodes {
         world.request_ring_change(0, |topology, at| {
             topology.set_directive(node_id(member), at, Directive::Own { rack: None, vnodes: 8 });
         });
     }
     world.run_until_ring(|step, _| step == Some(TransitionPhase::Bridge)).map_err(failure)?;
-    world.env.queue.after(0, Event::Fault(FaultEvent::Split(SPLIT_FOR)));
+    world.env.queue.after(0, Event::Fault(FaultEvent::PartitionInHalf(PARTITION_DURATION)));
     world.run_until_ring(|step, owners| step.is_none() && owners == nodes).map_err(failure)?;
     let duration = world.env.queue.now() - JOIN_AT;
-    let sent = world.env.network.sent;
+    let sent = world.env.network.control_traffic;
     let run = world.run().map_err(failure)?;
     let mean = |before: u64, now: u64| (now - before) as f64 / nodes as f64;
     Ok(GrowReport {
@@ -81,8 +81,8 @@ impl World {
         let end = self.env.queue.now() + STEP_TIME_MAX;
         loop {
             let plans = self.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.topology.plan));
-            let mut states =
-                plans.map(|plan| (plan.change.as_ref().map(|change| change.phase), plan.layout.owners.len()));
+            let mut states = plans
+                .map(|plan| (plan.transition.as_ref().map(|change| change.phase), plan.layout.owners.len()));
             if states.all(|(step, owners)| is_reached(step, owners)) {
                 return Ok(());
             }
@@ -103,7 +103,7 @@ impl fmt::Display for GrowReport {
              messages, {:.1} kB of topology documents, and {gossip_bytes:.1} bytes of gossip per member and second",
             nodes.0,
             nodes.1,
-            SPLIT_FOR / SECOND,
+            PARTITION_DURATION / SECOND,
             topology_bytes / 1e3,
         )?;
         write!(f, "{run}")

@@ -85,7 +85,7 @@ pub(crate) enum Action {
     /// A blind deletion.
     Delete,
     /// INCRBY.
-    Add {
+    Increment {
         delta: i64,
     },
     /// APPEND of the operation's tag.
@@ -107,18 +107,18 @@ pub(crate) enum Action {
     /// VC.SET of a value that contains the operation's tag, with an optional TTL in milliseconds. Uses the
     /// context that operation `from` returned, or none.
     SetSibling {
-        from: Option<Tag>,
+        context_from: Option<Tag>,
         ttl_ms: Option<u64>,
     },
     /// VC.DEL with the context that operation `from` returned.
     DeleteSiblings {
-        from: Tag,
+        context_from: Tag,
     },
     /// SADD of the operation's tag.
     AddMember,
     /// SREM of the member that operation `of` added.
     RemoveMember {
-        of: Tag,
+        added_by: Tag,
     },
     /// RPUSH or LPUSH of a value that contains the operation's tag.
     Push {
@@ -174,23 +174,23 @@ pub(crate) struct Operation {
     /// When the node started the operation.
     pub(crate) started_at: Option<Micros>,
     pub(crate) ended_at: Option<Micros>,
-    pub(crate) end: OperationStatus,
+    pub(crate) status: OperationStatus,
     /// The expiry it sets, in Unix milliseconds.
     pub(crate) expiry_ms: Option<u64>,
     /// The version of the row it wrote, or saw.
     pub(crate) version: Option<Version>,
     /// The counter value that it observed.
-    pub(crate) count: Option<i64>,
+    pub(crate) counter_value: Option<i64>,
     /// The lower bound on what it must observe.
     pub(crate) lower_bound: LowerBound,
     /// The previously acknowledged version that it must supersede, if it is a blind write.
-    pub(crate) replaces: Version,
+    pub(crate) must_supersede: Version,
     /// This version and all older ones were flushed before it started, so it must not observe them.
-    pub(crate) flushed: Version,
+    pub(crate) flush_version: Version,
     /// The lower bound on the siblings that it must observe.
-    pub(crate) siblings: Option<Box<SiblingLowerBound>>,
+    pub(crate) sibling_bound: Option<Box<SiblingLowerBound>>,
     /// The lower bound on the set or queue members that it must observe.
-    pub(crate) elements: Option<Box<ElementLowerBound>>,
+    pub(crate) element_bound: Option<Box<ElementLowerBound>>,
     /// Whether only the key's own replicas count toward its quorum, so that it overlaps with other such
     /// operations.
     pub(crate) has_strict_quorum: bool,
@@ -207,12 +207,12 @@ impl Operation {
     /// observed by them.
     pub(crate) fn mark_sloppy(&mut self) {
         self.has_strict_quorum = false;
-        (self.lower_bound, self.flushed) = (LowerBound::default(), Version::ZERO);
-        (self.siblings, self.elements) = (None, None);
+        (self.lower_bound, self.flush_version) = (LowerBound::default(), Version::ZERO);
+        (self.sibling_bound, self.element_bound) = (None, None);
     }
 
     /// Whether later operations may rely on what this operation read or wrote.
-    pub(crate) fn is_guarantee(&self) -> bool {
+    pub(crate) fn can_be_relied_on(&self) -> bool {
         self.has_strict_quorum && !self.is_tainted
     }
 }
@@ -258,8 +258,8 @@ impl History {
             if is_affected(operation) {
                 operation.is_tainted = true;
                 operation.lower_bound = LowerBound::default();
-                operation.flushed = Version::ZERO;
-                (operation.siblings, operation.elements) = (None, None);
+                operation.flush_version = Version::ZERO;
+                (operation.sibling_bound, operation.element_bound) = (None, None);
             }
         }
     }
@@ -281,7 +281,7 @@ impl History {
     }
 
     /// Formats the last `count` operations on `key`, one per line.
-    pub(crate) fn tail(&self, key: usize, count: usize) -> String {
+    pub(crate) fn format_last_operations(&self, key: usize, count: usize) -> String {
         let mut lines: Vec<String> = self
             .operations
             .iter()
@@ -300,7 +300,7 @@ impl fmt::Display for Operation {
         let time = |at: Option<Micros>| {
             at.map_or("       -  ".into(), |at| format!("{:10.6}", at as f64 / SECOND as f64))
         };
-        let Levels { read, write, quorums } = self.levels;
+        let Levels { read, write, quorum_mode } = self.levels;
         write!(
             f,
             "  {}..{} #{:<5} node {:<2} {:?} {}/{} {} → {:?} {:?} {}{}",
@@ -311,10 +311,10 @@ impl fmt::Display for Operation {
             self.action,
             read.name(),
             write.name(),
-            quorums.name(),
-            self.end,
+            quorum_mode.name(),
+            self.status,
             self.version.unwrap_or_default(),
-            self.count.map_or(String::new(), |count| count.to_string()),
+            self.counter_value.map_or(String::new(), |counter_value| counter_value.to_string()),
             if self.is_tainted { " (a replica lost rows)" } else { "" },
         )
     }

@@ -26,63 +26,63 @@ impl Node {
     pub(crate) fn run_job(&mut self, env: &mut Env, job: StorageJob, duration: Micros) {
         let wall = self.now(env.queue.now()).wall;
         let Some(process) = &mut self.process else { return };
-        let done = process.run(env, self.index, wall, job);
-        self.control(env, ControlInput::JobDone { result: done, elapsed: Duration::from_micros(duration) });
+        let result = process.execute_job(env, self.index, wall, job);
+        self.step_control(env, ControlInput::JobDone { result, elapsed: Duration::from_micros(duration) });
     }
 }
 
 impl Process {
-    fn run(&mut self, env: &mut Env, node: usize, wall: UnixMillis, job: StorageJob) -> JobResult {
+    fn execute_job(&mut self, env: &mut Env, node: usize, wall: UnixMillis, job: StorageJob) -> JobResult {
         let Process { store, distortion, .. } = self;
         match job {
             StorageJob::Sweep(sweep) => {
                 if env.mutation == Some(Mutation::SweepAssignsVersions) {
                     self.sweep_with_new_versions(node, &sweep);
                 }
-                let done = StorageJob::Sweep(sweep).run(&self.store);
-                if let JobResult::Swept(Ok(step)) = &done {
-                    env.swept += step.swept as u64;
+                let result = StorageJob::Sweep(sweep).run(&self.store);
+                if let JobResult::Swept(Ok(step)) = &result {
+                    env.rows_swept += step.swept as u64;
                 }
-                done
+                result
             }
             job @ StorageJob::ExpireHints { .. } => {
                 let expired = store.hint_counts().expired;
-                let done = job.run(store);
+                let result = job.run(store);
                 if store.hint_counts().expired > expired {
                     env.handoff.hints_lost(env.queue.now());
                 }
-                done
+                result
             }
             job @ StorageJob::DropHints { .. } => {
-                let done = job.run(store);
-                if matches!(done, JobResult::HintsDropped(_, Err(_))) {
+                let result = job.run(store);
+                if matches!(result, JobResult::HintsDropped(_, Err(_))) {
                     env.handoff.hint_deletion_failed();
                 }
-                done
+                result
             }
             // Anti-entropy is still disabled, even for slots that are marked for repair.
-            StorageJob::ReadMarks if env.repair_interval.is_none() => JobResult::Marks(Ok(Vec::new())),
-            StorageJob::Repair { work_id: ticket, work: run_job } => {
-                let replica = Replica { store, env: RefCell::new(env), stored: RefCell::default() };
-                let result = run_job.run(&replica);
-                distortion.committed(replica.stored.into_inner());
-                JobResult::Repaired(ticket, result)
+            StorageJob::ReadMarks if env.repair_interval.is_none() => JobResult::MarksRead(Ok(Vec::new())),
+            StorageJob::Repair { work_id, work } => {
+                let replica = InstrumentedStore { store, env: RefCell::new(env), stored: RefCell::default() };
+                let result = work.run(&replica);
+                distortion.record_committed(replica.stored.into_inner());
+                JobResult::Repaired(work_id, result)
             }
             StorageJob::RaiseWatermarks(raised) => {
-                let done = StorageJob::RaiseWatermarks(raised.clone()).run(store);
-                if matches!(done, JobResult::WatermarksRaised(Ok(()))) {
+                let result = StorageJob::RaiseWatermarks(raised.clone()).run(store);
+                if matches!(result, JobResult::WatermarksRaised(Ok(()))) {
                     raised
                         .iter()
                         .for_each(|&(slot, gc_watermark)| env.raise_gc_watermark(slot, gc_watermark.hidden));
                 }
-                done
+                result
             }
             StorageJob::Purge { slots, keys } => {
                 let steps = store.purge_slots(&slots, keys);
                 for (&(slot, _), step) in slots.iter().zip(steps.iter().flatten()) {
-                    env.purged += step.keys as u64;
+                    env.keys_purged += step.keys as u64;
                     if step.keys > 0 {
-                        distortion.purged(store, slot);
+                        distortion.restore_older_rows(store, slot);
                     }
                 }
                 JobResult::Purged(steps)
@@ -101,10 +101,10 @@ impl Process {
     /// version.
     fn sweep_with_new_versions(&self, node: usize, sweep: &SweepRequest) {
         let mut batch = self.store.batch();
-        for due in self.store.expired(sweep.until, sweep.limit).unwrap_or_default() {
-            let key = KeyRef::new(due.db, &due.key);
+        for expired_row in self.store.expired(sweep.until, sweep.limit).unwrap_or_default() {
+            let key = KeyRef::new(expired_row.db, &expired_row.key);
             let newest = self.store.read(key).unwrap_or_default().register().map(|register| register.version);
-            if due.cell == Cell::Register && newest == Some(due.version) {
+            if expired_row.cell == Cell::Register && newest == Some(expired_row.version) {
                 let version = Version { hlc: self.hlc.stamp(sweep.until), node: node_id(node).0 };
                 batch.push(&Row { key, cell: Cell::Register, version, expiry: None, body: Body::Tombstone });
             }
@@ -116,21 +116,21 @@ impl Process {
 
 /// Planted bug: purges every tombstone that is old enough, without agreement from the other replicas.
 fn purge_by_age(store: &Store, env: &mut Env, wall: UnixMillis) {
-    let old = Hlc::from_millis(wall.0 - env.grace.unwrap_or_default() / 1_000);
-    let gc_watermark = GcWatermark { hidden: old, counted: old, purged: old };
+    let cutoff = Hlc::from_millis(wall.0 - env.grace.unwrap_or_default() / 1_000);
+    let gc_watermark = GcWatermark { hidden: cutoff, counted: cutoff, purged: cutoff };
     for slot in env.slots.clone() {
         if store.raise_gc_watermarks(&[(slot, gc_watermark)]).is_ok() {
-            env.purged += store.purge(slot, None, usize::MAX).map_or(0, |step| step.keys as u64);
+            env.keys_purged += store.purge(slot, None, usize::MAX).map_or(0, |step| step.keys as u64);
         }
-        env.raise_gc_watermark(slot, old);
+        env.raise_gc_watermark(slot, cutoff);
     }
 }
 
 impl Distortion {
     /// Planted bug: restores the older rows of the keys just purged from `slot`, as if only their tombstones
     /// were removed.
-    fn purged(&mut self, store: &Store, slot: Slot) {
-        let Distortion::Unpurged(old_values) = self else { return };
+    fn restore_older_rows(&mut self, store: &Store, slot: Slot) {
+        let Distortion::OldValuesKept(old_values) = self else { return };
         for (name, record) in old_values.iter() {
             let key = KeyRef::new(0, name);
             if key.slot() == slot && store.read(key).is_ok_and(|record| record.base().hlc == Hlc::ZERO) {
@@ -144,34 +144,34 @@ impl Distortion {
 }
 
 /// A node's store, instrumented for the checkers.
-struct Replica<'a> {
+struct InstrumentedStore<'a> {
     store: &'a Store,
     env: RefCell<&'a mut Env>,
     stored: RefCell<Vec<(Vec<u8>, Record)>>,
 }
 
-impl ReplicaStore for Replica<'_> {
+impl ReplicaStore for InstrumentedStore<'_> {
     fn digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError> {
-        let mut sums = self.store.range_digests(ranges)?;
+        let mut digests = self.store.range_digests(ranges)?;
         if self.env.borrow().mutation == Some(Mutation::TreeMissesLeaf) {
-            for (range, sum) in ranges.iter().zip(&mut sums) {
+            for (range, digest) in ranges.iter().zip(&mut digests) {
                 for omitted in self.store.range_digests(&omitted_ranges(*range))? {
-                    sum.sum = sum.sum.wrapping_sub(omitted.sum);
-                    sum.keys -= omitted.keys;
+                    digest.sum = digest.sum.wrapping_sub(omitted.sum);
+                    digest.keys -= omitted.keys;
                 }
             }
         }
-        Ok(sums)
+        Ok(digests)
     }
 
     fn inner(&self) -> &Store {
         self.store
     }
 
-    fn store(&self, rows: &[Row<'_>]) -> Result<(), StorageError> {
+    fn store_rows(&self, rows: &[Row<'_>]) -> Result<(), StorageError> {
         let mut env = self.env.borrow_mut();
-        rows.iter().for_each(|row| env.journal.received(row));
-        ReplicaStore::store(self.store, rows)?;
+        rows.iter().for_each(|row| env.journal.check_received(row));
+        ReplicaStore::store_rows(self.store, rows)?;
         let stored = rows.iter().map(|row| (row.key.key.to_vec(), Record::from_row(row)));
         self.stored.borrow_mut().extend(stored);
         Ok(())

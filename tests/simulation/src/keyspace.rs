@@ -30,26 +30,28 @@ impl World {
         }
         let databases: BTreeSet<u8> = self.plan.keys.iter().map(|key| key.db).collect();
         for db in databases {
-            let possible = self.live_key_names(db, |now| now.saturating_sub(EXPIRY_MARGIN_MS));
+            let possibly_live = self.live_key_names(db, |now| now.saturating_sub(EXPIRY_MARGIN_MS));
             let found = self.scan(db)?;
             let counted = self.count_keys(db)?;
-            let certain = self.live_key_names(db, |now| now + EXPIRY_MARGIN_MS);
+            let certainly_live = self.live_key_names(db, |now| now + EXPIRY_MARGIN_MS);
             let names: BTreeSet<String> = found.iter().cloned().collect();
             ensure!(
-                names.len() == found.len() && certain.is_subset(&names) && names.is_subset(&possible),
-                "database {db} has the live keys {certain:?}, but a scan found {found:?}"
+                names.len() == found.len()
+                    && certainly_live.is_subset(&names)
+                    && names.is_subset(&possibly_live),
+                "database {db} has the live keys {certainly_live:?}, but a scan found {found:?}"
             );
             ensure!(
-                (certain.len()..=possible.len()).contains(&counted),
-                "database {db} has the live keys {certain:?}, but {counted} were counted"
+                (certainly_live.len()..=possibly_live.len()).contains(&counted),
+                "database {db} has the live keys {certainly_live:?}, but {counted} were counted"
             );
         }
         Ok(())
     }
 
     /// The keys of database `db` that are live at `when(now)`, in Unix milliseconds.
-    fn live_key_names(&self, db: u8, when: impl Fn(u64) -> u64) -> BTreeSet<String> {
-        let at = UnixMillis(when(true_time_ms(self.env.queue.now())));
+    fn live_key_names(&self, db: u8, adjust_time: impl Fn(u64) -> u64) -> BTreeSet<String> {
+        let at = UnixMillis(adjust_time(true_time_ms(self.env.queue.now())));
         let is_alive = |&(index, key): &(usize, &Key)| {
             let replica = self.checkers.key(index).replicas[0];
             key.db == db && self.nodes[replica].stored_record(key.key_ref()).view(at).is_some()
@@ -101,8 +103,8 @@ impl World {
         }
         let (node, worker) = (self.env.random.index(self.plan.nodes), self.env.random.index(WORKERS));
         self.nodes[node].step(&mut self.env, worker, call);
-        self.deliver();
-        self.outcome_of(KEYSPACE_TAG)
+        self.deliver_outcomes();
+        self.wait_for_outcome(KEYSPACE_TAG)
     }
 }
 

@@ -143,7 +143,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
         has_ring_changes,
         has_client_caching,
         has_transactions,
-        trace: values.get("--trace").map(|text| period(text)).transpose()?,
+        trace: values.get("--trace").map(|text| parse_period(text)).transpose()?,
     };
     Ok(Arguments {
         seeds: seed.map_or(from..from + count, |seed| seed..seed + 1),
@@ -155,7 +155,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
 }
 
 /// Parses a period such as `31.5-33`.
-fn period(text: &str) -> Result<(f64, f64), String> {
+fn parse_period(text: &str) -> Result<(f64, f64), String> {
     let bounds = text.split_once('-').and_then(|(from, to)| Some((from.parse().ok()?, to.parse().ok()?)));
     bounds.ok_or_else(|| format!("--trace {text}: expected FROM-TO, in seconds"))
 }

@@ -26,7 +26,7 @@ const META_TOPOLOGY: &str = "topology";
 const RETURN_DETECTION_TIME_MAX: Micros = 60 * SECOND;
 
 /// The initial topology document, which lists all nodes.
-pub(crate) fn topology(plan: &RunPlan, vnodes: u32) -> Arc<Topology> {
+pub(crate) fn initial_topology(plan: &RunPlan, vnodes: u32) -> Arc<Topology> {
     let endpoint = |node| Endpoint::new(format!("node-{node}"), 6379);
     let member = |node| Member {
         id: node_id(node),
@@ -41,7 +41,7 @@ pub(crate) fn topology(plan: &RunPlan, vnodes: u32) -> Arc<Topology> {
         build: "simulated".into(),
     };
     let mut topology =
-        Topology::bootstrap(1, "simulated", plan.replication as u8, (0..plan.owners).map(member));
+        Topology::bootstrap(1, "simulated", plan.replication_factor as u8, (0..plan.owners).map(member));
     for node in plan.owners..plan.nodes {
         topology.admit(&member(node)).expect("the cluster is below its member limit");
     }
@@ -49,9 +49,9 @@ pub(crate) fn topology(plan: &RunPlan, vnodes: u32) -> Arc<Topology> {
 }
 
 /// Loads the topology document for a starting process of node `id`. Returns `None` if the disk fails.
-pub(crate) fn open(store: &Store, id: NodeId, incarnation: u64, env: &Env) -> Option<Topology> {
-    let known = store.meta_get(META_TOPOLOGY).ok()?.and_then(|bytes| Topology::decode(&bytes).ok());
-    let mut topology = known.unwrap_or_else(|| (*env.topology).clone());
+pub(crate) fn load_topology(store: &Store, id: NodeId, incarnation: u64, env: &Env) -> Option<Topology> {
+    let stored = store.meta_get(META_TOPOLOGY).ok()?.and_then(|bytes| Topology::decode(&bytes).ok());
+    let mut topology = stored.unwrap_or_else(|| (*env.topology).clone());
     let current = Member { incarnation, ..topology.members[&id].clone() };
     topology.renew(&current).expect("the node is a member");
     store.meta_put(META_TOPOLOGY, &topology.encode()).ok()?;
@@ -60,7 +60,7 @@ pub(crate) fn open(store: &Store, id: NodeId, incarnation: u64, env: &Env) -> Op
 }
 
 /// The state with which an expired member rejoins.
-struct Rejoin {
+struct RejoinState {
     incarnation: u64,
     clock: Hlc,
     topology: Topology,
@@ -80,7 +80,7 @@ impl Node {
         // Planted bug: the cluster proceeds without the member, but does not record its expiry.
         let is_recorded = env.mutation != Some(Mutation::WatermarkNotAgreed);
         if is_recorded && topology.expire_member(vote.member, vote.incarnation) {
-            self.install(env, topology);
+            self.install_topology(env, topology);
         }
     }
 
@@ -90,12 +90,12 @@ impl Node {
         let other = Topology::decode(bytes).expect("peers send valid topology documents");
         let mut topology = process.topology.clone();
         if topology.merge(&other).expect("all nodes belong to one cluster").any() {
-            self.install(env, topology);
+            self.install_topology(env, topology);
         }
     }
 
     /// Persists and applies `topology`. Returns `false` if it cannot be persisted.
-    pub(crate) fn install(&mut self, env: &mut Env, topology: Topology) -> bool {
+    pub(crate) fn install_topology(&mut self, env: &mut Env, topology: Topology) -> bool {
         let Some(process) = &mut self.process else { return false };
         let stored = process.store.meta_put(META_TOPOLOGY, &topology.encode());
         if stored
@@ -114,7 +114,7 @@ impl Node {
                 _ => &process.rings.routing,
             };
             let (ring, epoch) = (Arc::clone(ring), topology.plan.routed_since);
-            self.each_core(env, |core| core.set_ring(Arc::clone(&ring), epoch));
+            self.for_each_coordinator(env, |core| core.set_ring(Arc::clone(&ring), epoch));
         }
         let Some(process) = &mut self.process else { return false };
         process.topology = topology;
@@ -140,12 +140,12 @@ impl Node {
                 topology.expire_member(node_id(peer), env.incarnations[peer]);
             }
         }
-        self.control(env, ControlInput::Topology { topology: Box::new(topology), ring });
+        self.step_control(env, ControlInput::Topology { topology: Box::new(topology), ring });
     }
 
     /// Under [`Mutation::WatermarkNotAgreed`], updates the control plane's document when a peer goes down or
     /// returns.
-    pub(crate) fn distort_topology(&mut self, env: &mut Env) {
+    pub(crate) fn republish_distorted_topology(&mut self, env: &mut Env) {
         if env.mutation == Some(Mutation::WatermarkNotAgreed) {
             self.publish_topology(env);
         }
@@ -164,22 +164,23 @@ impl Node {
     }
 
     /// The state with which this node rejoins, or `None` if it has not expired.
-    fn rejoin(&self, env: &Env) -> Option<Rejoin> {
+    fn rejoin_state(&self, env: &Env) -> Option<RejoinState> {
         let process = self.process.as_ref().filter(|_| self.is_expired_member(env, self.index))?;
         let mut topology = process.topology.clone();
         let known = topology.members[&node_id(self.index)].incarnation;
         let incarnation = self.incarnation.max(known) + 1;
         topology.rejoin_empty(node_id(self.index), incarnation);
-        Some(Rejoin { incarnation, clock: process.hlc.now(), topology })
+        Some(RejoinState { incarnation, clock: process.hlc.now(), topology })
     }
 
     /// Initializes the stopped node's empty store for its next incarnation.
-    fn reset_for_rejoin(&mut self, Rejoin { incarnation, clock, topology }: &Rejoin) {
+    fn reset_for_rejoin(&mut self, RejoinState { incarnation, clock, topology }: &RejoinState) {
         self.incarnation = incarnation - 1;
         self.with_store(|store| {
             let last = self.incarnation.to_be_bytes();
-            let put = store.meta_put(META_TOPOLOGY, &topology.encode());
-            put.and_then(|()| store.meta_put(META_INCARNATION, &last))
+            let result = store.meta_put(META_TOPOLOGY, &topology.encode());
+            result
+                .and_then(|()| store.meta_put(META_INCARNATION, &last))
                 .and_then(|()| store.persist_clock(*clock))
                 .and_then(|()| store.sync())
                 .expect("writes to a new disk succeed");
@@ -206,14 +207,14 @@ impl World {
         if self.nodes[node].is_paused {
             return self.env.queue.after(SECOND, Event::Fault(FaultEvent::Rejoin(node)));
         }
-        let Some(rejoin) = self.nodes[node].rejoin(&self.env) else { return };
-        let verdict = self.check_absence(node);
-        self.violated(verdict);
-        self.stop(node, 50 * MS);
+        let Some(rejoin) = self.nodes[node].rejoin_state(&self.env) else { return };
+        let verdict = self.check_outage_length(node);
+        self.record_if_violation(verdict);
+        self.stop_node(node, 50 * MS);
         if self.env.mutation != Some(Mutation::ExpiredMemberKeepsData) {
-            self.nodes[node].lose_disk(self.plan.is_cold);
+            self.nodes[node].lose_disk(self.plan.has_cold_disk);
         }
-        self.unsafe_disks.remove(&node);
+        self.nodes_with_failed_sync.remove(&node);
         self.nodes[node].reset_for_rejoin(&rejoin);
         self.rows_lost_at[node] = Some(self.env.queue.now());
         if self.env.mutation != Some(Mutation::ExpiredMemberKeepsData) {
@@ -224,9 +225,9 @@ impl World {
     }
 
     /// Checks that a node expired only after it was unreachable for the whole grace period.
-    fn check_absence(&self, node: usize) -> Result<(), String> {
+    fn check_outage_length(&self, node: usize) -> Result<(), String> {
         let (now, grace) = (self.env.queue.now(), self.env.grace.unwrap_or_default());
-        let (from, until) = self.absences[node].unwrap_or((now, None));
+        let (from, until) = self.outages[node].unwrap_or((now, None));
         let downtime = until.unwrap_or(now) - from;
         if downtime >= grace && until.is_none_or(|until| until + RETURN_DETECTION_TIME_MAX > now) {
             return Ok(());
@@ -235,9 +236,9 @@ impl World {
     }
 
     /// Records the start of an outage when a process stops, or its end when the node has a link again.
-    pub(crate) fn note_absence(&mut self, node: usize, is_down: bool) {
+    pub(crate) fn record_outage(&mut self, node: usize, is_down: bool) {
         let now = self.env.queue.now();
-        match &mut self.absences[node] {
+        match &mut self.outages[node] {
             Some((_, until @ None)) if !is_down => *until = Some(now),
             Some((_, None)) => {}
             other if is_down => *other = Some((now, None)),
@@ -248,7 +249,7 @@ impl World {
     /// Whether every replica has the newest rows of all its keys, all nodes are up, and no disk is about to
     /// lose data.
     pub(crate) fn is_fully_replicated(&self) -> bool {
-        if !self.unsafe_disks.is_empty() || self.nodes.iter().any(|node| node.process.is_none()) {
+        if !self.nodes_with_failed_sync.is_empty() || self.nodes.iter().any(|node| node.process.is_none()) {
             return false;
         }
         self.plan.keys.iter().enumerate().all(|(index, key)| {

@@ -205,13 +205,13 @@ impl Mutation {
 
     /// The context that the client receives from a read that returned `context`.
     pub(crate) fn distort_context(mutation: Option<Mutation>, context: CausalContext) -> CausalContext {
-        const WIDER: u64 = Hlc::from_millis(500).0;
+        const EXTRA_EVENTS: u64 = Hlc::from_millis(500).0;
         match mutation {
             Some(Mutation::ContextIgnored) => CausalContext::default(),
             Some(Mutation::ContextTooWide) => {
                 let mut wider = context.clone();
                 for dot in context.seen.iter() {
-                    wider.seen.observe(Dot { event: dot.event.saturating_add(WIDER), ..dot });
+                    wider.seen.observe(Dot { event: dot.event.saturating_add(EXTRA_EVENTS), ..dot });
                 }
                 wider
             }
@@ -220,7 +220,7 @@ impl Mutation {
     }
 
     /// The level that is actually requested when a client asks for `level`.
-    pub(crate) fn distort(mutation: Option<Mutation>, level: Consistency) -> Consistency {
+    pub(crate) fn distort_level(mutation: Option<Mutation>, level: Consistency) -> Consistency {
         match (mutation, level) {
             (Some(Mutation::QuorumOffByOne), Consistency::All) => Consistency::Quorum,
             (Some(Mutation::QuorumOffByOne), Consistency::Quorum) => Consistency::One,
@@ -246,35 +246,37 @@ pub(crate) enum Distortion {
     /// No distortion.
     None,
     /// Reads return the record that arrived last, by key.
-    Arrived(BTreeMap<Vec<u8>, Record>),
+    LastArrivalWins(BTreeMap<Vec<u8>, Record>),
     /// Reads return the record that was read first, by key.
-    Stale(BTreeMap<Vec<u8>, Record>),
+    StaleSnapshots(BTreeMap<Vec<u8>, Record>),
     /// Reads are unaffected, but tombstone GC leaves behind these last values, by key.
-    Unpurged(BTreeMap<Vec<u8>, Record>),
+    OldValuesKept(BTreeMap<Vec<u8>, Record>),
 }
 
 impl Distortion {
     pub(crate) fn new(mutation: Option<Mutation>) -> Distortion {
         match mutation {
-            Some(Mutation::ArrivalOrder) => Distortion::Arrived(BTreeMap::new()),
-            Some(Mutation::StaleCache) => Distortion::Stale(BTreeMap::new()),
-            Some(Mutation::TombstonePurgedAlone) => Distortion::Unpurged(BTreeMap::new()),
+            Some(Mutation::ArrivalOrder) => Distortion::LastArrivalWins(BTreeMap::new()),
+            Some(Mutation::StaleCache) => Distortion::StaleSnapshots(BTreeMap::new()),
+            Some(Mutation::TombstonePurgedAlone) => Distortion::OldValuesKept(BTreeMap::new()),
             _ => Distortion::None,
         }
     }
 
     /// Whether [`Distortion::committed`] needs the rows.
-    pub(crate) fn wants_rows(&self) -> bool {
-        matches!(self, Distortion::Arrived(_) | Distortion::Unpurged(_))
+    pub(crate) fn needs_rows(&self) -> bool {
+        matches!(self, Distortion::LastArrivalWins(_) | Distortion::OldValuesKept(_))
     }
 
     /// Records committed rows.
-    pub(crate) fn committed(&mut self, rows: Vec<(Vec<u8>, Record)>) {
+    pub(crate) fn record_committed(&mut self, rows: Vec<(Vec<u8>, Record)>) {
         match self {
-            Distortion::Arrived(arrived) => arrived.extend(rows),
-            Distortion::Unpurged(old_values) => {
+            Distortion::LastArrivalWins(arrived) => arrived.extend(rows),
+            Distortion::OldValuesKept(old_values) => {
                 let is_value = |record: &Record| {
-                    record.register().is_some_and(|r| r.value.is_some() && r.expiry.is_none())
+                    record
+                        .register()
+                        .is_some_and(|register| register.value.is_some() && register.expiry.is_none())
                 };
                 old_values.extend(rows.into_iter().filter(|(_, record)| is_value(record)));
             }
@@ -285,9 +287,11 @@ impl Distortion {
     /// The result of a read of `key` when the store holds `record`.
     pub(crate) fn read(&mut self, key: KeyRef<'_>, record: Record) -> Record {
         match self {
-            Distortion::None | Distortion::Unpurged(_) => record,
-            Distortion::Arrived(arrived) => arrived.get(key.key).cloned().unwrap_or(record),
-            Distortion::Stale(snapshots) => snapshots.entry(key.key.to_vec()).or_insert(record).clone(),
+            Distortion::None | Distortion::OldValuesKept(_) => record,
+            Distortion::LastArrivalWins(arrived) => arrived.get(key.key).cloned().unwrap_or(record),
+            Distortion::StaleSnapshots(snapshots) => {
+                snapshots.entry(key.key.to_vec()).or_insert(record).clone()
+            }
         }
     }
 }

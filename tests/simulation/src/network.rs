@@ -30,7 +30,7 @@ const STALL_TIMEOUT: std::ops::Range<Micros> = SECOND..15 * SECOND;
 /// The range of delays before an owner reconnects after a failure.
 const REDIAL_DELAY: std::ops::Range<Micros> = 50 * MS..SECOND;
 /// The initial TCP retransmission timeout, which doubles on each retry.
-const RETRANSMIT: Micros = 200 * MS;
+const RETRANSMIT_TIMEOUT: Micros = 200 * MS;
 const RETRANSMITS_MAX: u32 = 5;
 /// The maximum latency of a message that is not blocked.
 const DELAY_MAX: Micros = 8 * SECOND;
@@ -53,8 +53,8 @@ impl LinkIndex {
 
     /// The worker that sends requests on this link.
     pub(crate) fn owner(self, nodes: usize) -> WorkerAddress {
-        let at = self.0 as usize / nodes;
-        WorkerAddress { node: at / WORKERS, worker: at % WORKERS }
+        let worker_index = self.0 as usize / nodes;
+        WorkerAddress { node: worker_index / WORKERS, worker: worker_index % WORKERS }
     }
 
     /// The node that replies on this link.
@@ -98,7 +98,7 @@ pub(crate) struct NetworkConditions {
     /// The number of messages per thousand that have tail latency.
     pub(crate) tail_per_mille: u64,
     /// The maximum additional delay of those messages.
-    pub(crate) tail: Micros,
+    pub(crate) tail_delay_max: Micros,
     /// The number of packets per thousand that must be retransmitted.
     pub(crate) loss_per_mille: u64,
     /// The number of messages per thousand that are duplicated later.
@@ -115,7 +115,7 @@ struct Link {
     inbound: Direction,
     /// Whether the peer has closed the link. The owner does not know that yet.
     is_closed_at_peer: bool,
-    liveness: StallDetector,
+    stall_detector: StallDetector,
     /// Whether this connection is stalled, independently of the others between the same nodes.
     is_frozen: bool,
 }
@@ -150,11 +150,11 @@ impl ControlTraffic {
 
 /// All links and their current faults.
 pub(crate) struct Network {
-    pub(crate) sent: ControlTraffic,
+    pub(crate) control_traffic: ControlTraffic,
     pub(crate) nodes: usize,
-    pub(crate) network_conditions: NetworkConditions,
+    pub(crate) conditions: NetworkConditions,
     links: Vec<Link>,
-    connections: u32,
+    connections_opened: u32,
     /// The number of active blocks on each direction, indexed by `from * nodes + to`.
     blocks: Vec<u16>,
     /// The latency multiplier of each direction.
@@ -162,13 +162,13 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub(crate) fn new(nodes: usize, network_conditions: NetworkConditions) -> Network {
+    pub(crate) fn new(nodes: usize, conditions: NetworkConditions) -> Network {
         Network {
-            sent: ControlTraffic::default(),
+            control_traffic: ControlTraffic::default(),
             nodes,
-            network_conditions,
+            conditions,
             links: std::iter::repeat_with(Link::default).take(nodes * WORKERS * nodes).collect(),
-            connections: 0,
+            connections_opened: 0,
             blocks: vec![0; nodes * nodes],
             slowdown: vec![1; nodes * nodes],
         }
@@ -186,10 +186,10 @@ impl Network {
     ) -> bool {
         let link = LinkIndex::of(from, to, self.nodes);
         let connection = self.links[link.0 as usize].connection;
-        if connection == 0 || random.below(10_000) < self.network_conditions.queue_full_per_10k {
+        if connection == 0 || random.below(10_000) < self.conditions.queue_full_per_10k {
             return false;
         }
-        self.sent.count(message);
+        self.control_traffic.count(message);
         // Requests that are not idempotent rely on TCP's at-most-once delivery; no node ever retransmits one.
         // Rejecting a compare-and-set guarantees that its row was not stored, and a duplicate could violate
         // that.
@@ -200,7 +200,7 @@ impl Network {
             _ => true,
         };
         let packet = packet(link, connection, false, message, clock);
-        self.post(queue, random, packet, may_duplicate);
+        self.transmit(queue, random, packet, may_duplicate);
         true
     }
 
@@ -215,13 +215,13 @@ impl Network {
         message: &Message<'_>,
         clock: Hlc,
     ) {
-        let (link, connection) = unpack(link);
+        let (link, connection) = split_link_id(link);
         let is_closed = self.links[link.0 as usize].connection != connection;
-        if is_closed || random.below(10_000) < self.network_conditions.queue_full_per_10k {
+        if is_closed || random.below(10_000) < self.conditions.queue_full_per_10k {
             return;
         }
         let is_response = link.owner(self.nodes).node != from;
-        self.post(queue, random, packet(link, connection, is_response, message, clock), true);
+        self.transmit(queue, random, packet(link, connection, is_response, message, clock), true);
     }
 
     /// Planted bug: delivers a forged acknowledgment from `to` to `from`.
@@ -238,14 +238,20 @@ impl Network {
         let connection = self.links[link.0 as usize].connection;
         let response = Message::Applied { request };
         if connection != 0 {
-            self.post(queue, random, packet(link, connection, true, &response, clock), false);
+            self.transmit(queue, random, packet(link, connection, true, &response, clock), false);
         }
         connection != 0
     }
 
-    fn post(&mut self, queue: &mut Queue<Event>, random: &mut Random, packet: Packet, may_duplicate: bool) {
+    fn transmit(
+        &mut self,
+        queue: &mut Queue<Event>,
+        random: &mut Random,
+        packet: Packet,
+        may_duplicate: bool,
+    ) {
         let (from, to) = packet.direction(self.nodes);
-        if may_duplicate && random.chance(self.network_conditions.duplicates_per_mille) {
+        if may_duplicate && random.chance(self.conditions.duplicates_per_mille) {
             let delay = self.delay(random, from, to) + random.log_uniform(MS..5 * SECOND);
             queue.after(delay, Event::Packet(Packet { is_duplicate: true, ..packet.clone() }));
         }
@@ -280,15 +286,15 @@ impl Network {
     }
 
     fn delay(&self, random: &mut Random, from: usize, to: usize) -> Micros {
-        let network_conditions = &self.network_conditions;
-        let mut delay = network_conditions.latency + random.below(network_conditions.jitter);
-        if random.chance(network_conditions.tail_per_mille) {
-            delay += random.below(network_conditions.tail);
+        let conditions = &self.conditions;
+        let mut delay = conditions.latency + random.below(conditions.jitter);
+        if random.chance(conditions.tail_per_mille) {
+            delay += random.below(conditions.tail_delay_max);
         }
         delay *= u64::from(self.slowdown[from * self.nodes + to]);
         let mut retransmits = 0;
-        while retransmits < RETRANSMITS_MAX && random.chance(network_conditions.loss_per_mille) {
-            delay += RETRANSMIT << retransmits;
+        while retransmits < RETRANSMITS_MAX && random.chance(conditions.loss_per_mille) {
+            delay += RETRANSMIT_TIMEOUT << retransmits;
             retransmits += 1;
         }
         delay.min(DELAY_MAX)
@@ -316,21 +322,21 @@ impl Network {
     }
 
     /// The stall detector that the owner of a link keeps for its peer.
-    pub(crate) fn liveness(&mut self, link: LinkIndex) -> &mut StallDetector {
-        &mut self.links[link.0 as usize].liveness
+    pub(crate) fn stall_detector(&mut self, link: LinkIndex) -> &mut StallDetector {
+        &mut self.links[link.0 as usize].stall_detector
     }
 
     /// The link ID that the receiver of a request uses to reply.
-    pub(crate) fn link_id(packet: &Packet) -> LinkId {
-        Network::id(packet.link, packet.connection)
+    pub(crate) fn reply_link_id(packet: &Packet) -> LinkId {
+        Network::link_id_of(packet.link, packet.connection)
     }
 
-    pub(crate) fn id(link: LinkIndex, connection: u32) -> LinkId {
+    pub(crate) fn link_id_of(link: LinkIndex, connection: u32) -> LinkId {
         LinkId(u64::from(connection) << 32 | u64::from(link.0))
     }
 
     /// Which worker of the peer serves a connection.
-    pub(crate) fn server(link: LinkIndex, connection: u32, nodes: usize) -> usize {
+    pub(crate) fn serving_worker(link: LinkIndex, connection: u32, nodes: usize) -> usize {
         (link.owner(nodes).worker + connection as usize) % WORKERS
     }
 
@@ -390,7 +396,7 @@ impl Network {
     /// Sends the queued packets of both directions at the next TCP retransmission.
     fn release(&mut self, queue: &mut Queue<Event>, random: &mut Random, waiting: [VecDeque<Packet>; 2]) {
         for packets in waiting {
-            let delay = RETRANSMIT + random.below(4 * RETRANSMIT);
+            let delay = RETRANSMIT_TIMEOUT + random.below(4 * RETRANSMIT_TIMEOUT);
             for packet in packets {
                 self.schedule(queue, random, packet, delay);
             }
@@ -415,8 +421,8 @@ impl Network {
         if self.is_blocked(owner, peer) || self.is_blocked(peer, owner) || self.is_open(link) {
             return false;
         }
-        self.connections += 1;
-        self.links[link.0 as usize] = Link { connection: self.connections, ..Link::default() };
+        self.connections_opened += 1;
+        self.links[link.0 as usize] = Link { connection: self.connections_opened, ..Link::default() };
         true
     }
 
@@ -433,7 +439,7 @@ impl Network {
     }
 
     /// Whether every worker of `owner` has a link to `peer`, or none has.
-    pub(crate) fn is_linked_evenly(&self, owner: usize, peer: usize) -> bool {
+    pub(crate) fn are_worker_links_consistent(&self, owner: usize, peer: usize) -> bool {
         let has_link =
             |worker| self.is_open(LinkIndex::of(WorkerAddress { node: owner, worker }, peer, self.nodes));
         owner == peer || (1..WORKERS).all(|worker| has_link(worker) == has_link(0))
@@ -488,14 +494,14 @@ impl Network {
     ) {
         for peer in (0..self.nodes).filter(|&peer| peer != node) {
             for worker in 0..WORKERS {
-                let own = LinkIndex::of(WorkerAddress { node, worker }, peer, self.nodes);
-                self.links[own.0 as usize] = Link::default();
-                let theirs = LinkIndex::of(WorkerAddress { node: peer, worker }, node, self.nodes);
-                let connection = self.links[theirs.0 as usize].connection;
+                let outgoing = LinkIndex::of(WorkerAddress { node, worker }, peer, self.nodes);
+                self.links[outgoing.0 as usize] = Link::default();
+                let incoming = LinkIndex::of(WorkerAddress { node: peer, worker }, node, self.nodes);
+                let connection = self.links[incoming.0 as usize].connection;
                 if connection != 0 {
                     queue.after(
                         1 + random.below(detection_time_max),
-                        Event::LinkBroken { link: theirs, connection },
+                        Event::LinkBroken { link: incoming, connection },
                     );
                 }
             }
@@ -514,6 +520,6 @@ fn packet(link: LinkIndex, connection: u32, is_response: bool, message: &Message
     Packet { link, connection, is_response, bytes, clock, is_duplicate: false }
 }
 
-fn unpack(link: LinkId) -> (LinkIndex, u32) {
+fn split_link_id(link: LinkId) -> (LinkIndex, u32) {
     (LinkIndex(link.0 as u32), (link.0 >> 32) as u32)
 }

@@ -34,17 +34,17 @@ use crate::mutation::{Distortion, Mutation};
 use crate::network::{LinkIndex, Network, Packet, WORKERS, WorkerAddress};
 use crate::queue::{MS, Micros, SECOND};
 use crate::shell::SimShell;
-use crate::time::TimeCheck;
+use crate::time_check::TimeCheck;
 
 /// How often a node syncs under `everysec`.
-pub(crate) const SYNC_EVERY: Micros = SECOND;
+pub(crate) const SYNC_INTERVAL: Micros = SECOND;
 
 /// The key of the metadata record that counts the node's starts.
 pub(crate) const META_INCARNATION: &str = "incarnation";
 /// A low threshold, so that coordinators treat some sets and queues as large.
 const LARGE_BYTES: usize = 1_000;
 /// How often a node compacts superseded rows.
-const COMPACT_EVERY: Range<Micros> = 20 * SECOND..90 * SECOND;
+const COMPACTION_INTERVAL: Range<Micros> = 20 * SECOND..90 * SECOND;
 
 /// A machine with a disk, a clock and possibly a running process.
 pub(crate) struct Node {
@@ -54,7 +54,7 @@ pub(crate) struct Node {
     pub(crate) options: StoreOptions,
     /// The number of starts and stops so far. Events carry it, so that those of an earlier process can be
     /// ignored.
-    pub(crate) boot: u32,
+    pub(crate) generation: u32,
     /// Its latest incarnation, as the other nodes know it from the topology document.
     pub(crate) incarnation: u64,
     pub(crate) process: Option<Process>,
@@ -68,7 +68,7 @@ pub(crate) struct Node {
     /// The latency multiplier of the disk.
     pub(crate) disk_slowdown: u64,
     /// The highest time that the node has used, in Unix milliseconds.
-    pub(crate) latest_ms: u64,
+    pub(crate) latest_wall_ms: u64,
 }
 
 /// The volatile state of a process, which is lost when it stops.
@@ -82,7 +82,7 @@ pub(crate) struct Process {
     pub(crate) transactions: Arc<TransactionTable>,
     pub(crate) tracked_keys: TrackingTable,
     /// Planted bug: the hashes of keys that were repaired on this node.
-    pub(crate) repaired: BTreeSet<u64>,
+    pub(crate) repaired_key_hashes: BTreeSet<u64>,
     pub(crate) distortion: Distortion,
     pub(crate) control: SimControlPlane,
     /// The process's copy of the topology document.
@@ -111,11 +111,17 @@ pub(crate) struct Worker {
 pub(crate) struct Locks(BTreeMap<u64, LockedKey<(usize, OpId)>>);
 
 impl Locks {
-    pub(crate) fn lock(&mut self, key_hash: u64, worker: usize, op: OpId, claim: LockRequest) -> LockResult {
+    pub(crate) fn lock(
+        &mut self,
+        key_hash: u64,
+        worker: usize,
+        op: OpId,
+        request: LockRequest,
+    ) -> LockResult {
         match self.0.entry(key_hash) {
-            Entry::Occupied(mut key) => key.get_mut().queue(claim, (worker, op)),
-            Entry::Vacant(free) => {
-                free.insert(LockedKey::new(claim));
+            Entry::Occupied(mut key) => key.get_mut().queue(request, (worker, op)),
+            Entry::Vacant(vacant) => {
+                vacant.insert(LockedKey::new(request));
                 LockResult::Acquired
             }
         }
@@ -147,7 +153,7 @@ impl Node {
             disk: MemoryDisk::new(),
             clock: WallClock::default(),
             options,
-            boot: 0,
+            generation: 0,
             incarnation: 0,
             process: None,
             starts_at: None,
@@ -155,7 +161,7 @@ impl Node {
             is_failure_detected: false,
             backlog: Vec::new(),
             disk_slowdown: 1,
-            latest_ms: 0,
+            latest_wall_ms: 0,
         }
     }
 
@@ -166,7 +172,7 @@ impl Node {
 
     /// Reschedules the start if the [startup delay](Store::startup_delay) has not elapsed. Returns whether it
     /// did.
-    fn is_delayed(&mut self, env: &mut Env, store: &Store) -> bool {
+    fn postpone_start(&mut self, env: &mut Env, store: &Store) -> bool {
         let now = env.queue.now();
         if self.starts_at.is_none() && env.mutation != Some(Mutation::ClockMarkForgotten) {
             let delay = store.startup_delay(UnixMillis(self.clock.read_us(now) / MS));
@@ -179,11 +185,13 @@ impl Node {
     /// Starts the process. Returns `false` if a disk failure prevents it.
     pub(crate) fn start(&mut self, env: &mut Env) -> bool {
         let Ok(store) = Store::open_memory(&self.disk, &self.options).map(Arc::new) else { return false };
-        if self.is_delayed(env, &store) {
+        if self.postpone_start(env, &store) {
             return true;
         }
-        let Some((incarnation, own_count)) = next_incarnation(&store, self.incarnation) else { return false };
-        self.boot += 1;
+        let Some((incarnation, stored_incarnation)) = next_incarnation(&store, self.incarnation) else {
+            return false;
+        };
+        self.generation += 1;
         self.incarnation = incarnation;
         let id = node_id(self.index);
         let hlc = Arc::new(HybridClock::default());
@@ -194,12 +202,13 @@ impl Node {
         let now = env.queue.now();
         hlc.set_offset(self.clock.read_us(now).cast_signed() - now.cast_signed());
         // The real server picks a random actor ID.
-        let start = if env.mutation == Some(Mutation::ActorReused) { own_count } else { incarnation };
-        let actor = (murmur3_128(&[id.0.to_be_bytes(), start.to_be_bytes()].concat()) >> 64) as u64;
+        let actor_seed =
+            if env.mutation == Some(Mutation::ActorReused) { stored_incarnation } else { incarnation };
+        let actor = (murmur3_128(&[id.0.to_be_bytes(), actor_seed.to_be_bytes()].concat()) >> 64) as u64;
         if env.mutation == Some(Mutation::HintLostInCrash) {
             lose_hints(&store);
         }
-        let Some(topology) = membership::open(&store, id, incarnation, env) else { return false };
+        let Some(topology) = membership::load_topology(&store, id, incarnation, env) else { return false };
         topology.flush_versions.values().for_each(|flush_version| hlc.raise_to(flush_version.hlc));
         let rings = env.rings(&topology.plan);
         let log = store.transaction_log().expect("the in-memory disk is readable");
@@ -207,7 +216,7 @@ impl Node {
         let transactions = Arc::new(TransactionTable::load(log).expect("the transaction log is well-formed"));
         let config = CoordinatorConfig {
             large_bytes: LARGE_BYTES,
-            process: self.boot.into(),
+            process: self.generation.into(),
             transactions: Arc::clone(&transactions),
             ..CoordinatorConfig::new(id, actor)
         };
@@ -221,7 +230,8 @@ impl Node {
         };
         let workers = (0..WORKERS).map(worker).collect();
         let writer_id = Arc::clone(&config.writer_id);
-        let control = SimControlPlane::new(id, config.actor.clone(), &store, &hlc, &self.context(env), env);
+        let control =
+            SimControlPlane::new(id, config.actor.clone(), &store, &hlc, &self.control_context(env), env);
         self.process = Some(Process {
             actor: config.actor.clone(),
             store,
@@ -230,7 +240,7 @@ impl Node {
             locks: Locks::default(),
             transactions,
             tracked_keys: TrackingTable::default(),
-            repaired: BTreeSet::new(),
+            repaired_key_hashes: BTreeSet::new(),
             distortion: Distortion::new(env.mutation),
             control,
             topology,
@@ -265,32 +275,33 @@ impl Node {
     pub(crate) fn schedule_sync(&self, env: &mut Env) {
         let delay = match self.options.fsync {
             FsyncPolicy::Always => return,
-            FsyncPolicy::EverySecond => SYNC_EVERY,
+            FsyncPolicy::EverySecond => SYNC_INTERVAL,
             FsyncPolicy::No => env.random.within(5 * SECOND..30 * SECOND),
         };
-        let event = Event::Node { node: self.index, boot: self.boot, payload: NodeEvent::Sync };
+        let event = Event::Node { node: self.index, generation: self.generation, payload: NodeEvent::Sync };
         env.queue.after(delay, event);
     }
 
     pub(crate) fn schedule_compaction(&self, env: &mut Env) {
-        let delay = env.random.within(COMPACT_EVERY);
-        let event = Event::Node { node: self.index, boot: self.boot, payload: NodeEvent::Compact };
+        let delay = env.random.within(COMPACTION_INTERVAL);
+        let event =
+            Event::Node { node: self.index, generation: self.generation, payload: NodeEvent::Compact };
         env.queue.after(delay, event);
     }
 
     /// Stops the process, keeping all data written to the OS. Returns the events that were queued while it
     /// was paused.
     pub(crate) fn stop(&mut self) -> Vec<Event> {
-        self.boot += 1;
+        self.generation += 1;
         self.process = None;
         (self.is_paused, self.is_failure_detected) = (false, false);
         std::mem::take(&mut self.backlog)
     }
 
     /// Replaces the disk of the stopped machine with an empty one.
-    pub(crate) fn lose_disk(&mut self, is_cold: bool) {
+    pub(crate) fn lose_disk(&mut self, has_cold_disk: bool) {
         self.disk = MemoryDisk::new();
-        self.disk.set_cold(is_cold);
+        self.disk.set_cold(has_cold_disk);
     }
 
     /// The monotonic clock, and the wall time that the node uses.
@@ -298,7 +309,7 @@ impl Node {
         let mono = MonoMicros(now);
         let wall = self.process.as_ref().map(|process| process.hlc.at(mono).wall);
         let wall = wall.unwrap_or_else(|| self.clock.read(now));
-        self.latest_ms = self.latest_ms.max(wall.0);
+        self.latest_wall_ms = self.latest_wall_ms.max(wall.0);
         Now { mono, wall }
     }
 
@@ -313,11 +324,11 @@ impl Node {
         let at = WorkerAddress { node: self.index, worker };
         let Process { store, hlc, locks, distortion, workers, .. } = self.process.as_mut()?;
         let Worker { core, pending, wakeup_at } = &mut workers[worker];
-        let (boot, disk_slowdown) = (self.boot, self.disk_slowdown);
-        let latest_wall_ms = self.latest_ms;
+        let (generation, disk_slowdown) = (self.generation, self.disk_slowdown);
+        let latest_wall_ms = self.latest_wall_ms;
         let mut shell = SimShell {
-            at,
-            boot,
+            address: at,
+            generation,
             latest_wall_ms,
             store,
             hlc,
@@ -338,7 +349,7 @@ impl Node {
         {
             *wakeup_at = Some(deadline.0);
             let payload = WorkerEvent::Tick { at: deadline.0 };
-            env.queue.at(deadline.0, Event::Worker { at, boot, payload });
+            env.queue.at(deadline.0, Event::Worker { at, generation, payload });
         }
         Some(result)
     }
@@ -351,7 +362,7 @@ impl Node {
         let (from, worker) = if packet.is_response {
             (peer, owner.worker)
         } else {
-            (owner.node, Network::server(packet.link, packet.connection, nodes))
+            (owner.node, Network::serving_worker(packet.link, packet.connection, nodes))
         };
         let Some(process) = &self.process else { return true };
         if self.is_expired_member(env, from) {
@@ -366,7 +377,7 @@ impl Node {
             return false;
         }
         if packet.is_response {
-            env.network.liveness(packet.link).record_progress(MonoMicros(env.queue.now()));
+            env.network.stall_detector(packet.link).record_progress(MonoMicros(env.queue.now()));
             self.step(env, worker, |core, _, _| core.on_peer_activity(node_id(from)));
         }
         match message {
@@ -376,12 +387,15 @@ impl Node {
             | Message::ChangesRequest { .. }
             | Message::Changes { .. }
             | Message::RingPaxos { .. } => {
-                self.control(env, ControlInput::Message { from: node_id(from), bytes: packet.bytes.clone() });
+                self.step_control(
+                    env,
+                    ControlInput::Message { from: node_id(from), bytes: packet.bytes.clone() },
+                );
             }
             Message::Ping { nonce } => self.reply_to_clock_probe(env, packet, nonce),
             Message::Pong { nonce, reading: Some(reading) } => {
-                let (peer, requested_at, hlc) = (node_id(from), MonoMicros(nonce), packet.clock);
-                self.control(env, ControlInput::Clock { peer, sent_at: requested_at, reading, hlc });
+                let (peer, sent_at, hlc) = (node_id(from), MonoMicros(nonce), packet.clock);
+                self.step_control(env, ControlInput::ClockReading { peer, sent_at, reading, hlc });
             }
             Message::Topology { bytes } => self.merge_topology(env, bytes),
             _ => self.serve(env, worker, from, packet, message),
@@ -394,9 +408,9 @@ impl Node {
             && let Message::Repair { key, .. } = &message
             && let Some(process) = &mut self.process
         {
-            process.repaired.insert(key.hash64());
+            process.repaired_key_hashes.insert(key.hash64());
         }
-        let link = Network::link_id(packet);
+        let link = Network::reply_link_id(packet);
         let altered;
         let message = match message {
             Message::Prepare { request, bytes }
@@ -477,13 +491,13 @@ fn lose_hints(store: &Store) {
 /// Increments and persists the node's incarnation, as the server does. Starts from the stored value or from
 /// `known`, whichever is greater; peers report `known` to a node that has lost its disk. Also returns the
 /// incarnation that the stored value alone would give.
-fn next_incarnation(store: &Store, known: u64) -> Option<(u64, u64)> {
+fn next_incarnation(store: &Store, known_to_peers: u64) -> Option<(u64, u64)> {
     let last = store
         .meta_get(META_INCARNATION)
         .ok()?
         .and_then(|bytes| bytes.try_into().ok())
         .map_or(0, u64::from_be_bytes);
-    let next = last.max(known) + 1;
+    let next = last.max(known_to_peers) + 1;
     store.meta_put(META_INCARNATION, &next.to_be_bytes()).ok()?;
     Some((next, last + 1))
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use gyre_cluster::clock::agreement::ClockState;
-use gyre_cluster::level::{Consistency, Quorums};
+use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::message::Levels;
 use gyre_cluster::outcome::Outcome;
 use gyre_storage::tree::PrefixRange;
@@ -30,14 +30,14 @@ const HISTORY_LINES: usize = 30;
 /// has passed.
 const RECOVERY_TIME_MAX: Micros = 2 * HOUR;
 /// The deadline for replaying all hints. The backoff for a target that has failed often is one minute.
-const HINTS_TIME_MAX: Micros = 5 * 60 * SECOND;
+const HINT_REPLAY_TIME_MAX: Micros = 5 * 60 * SECOND;
 /// The anti-entropy interval in the final phase, if anti-entropy was disabled before.
 const REPAIR_INTERVAL: Micros = 10 * SECOND;
 /// The deadline for frequent anti-entropy to complete. An earlier lost message blocks a session for one
 /// minute.
 const REPAIR_TIME_MAX: Micros = 10 * 60 * SECOND;
 /// How long clients keep running after the cluster has recovered.
-const RECOVERED_TIME: Micros = 3 * SECOND;
+const RUN_TIME_AFTER_RECOVERY: Micros = 3 * SECOND;
 /// The deadline for purging all tombstones, in grace periods. A tombstone must be one grace period old, and
 /// GC watermarks advance in thirds of one.
 const PURGE_GRACE_PERIODS_MAX: Micros = 3;
@@ -71,13 +71,13 @@ impl World {
                 "at {:.6} s: {message}\n{} nodes, RF {}, {:?}, skew {} µs, faults {:?}\nlast operations on {} (replicas {:?}):\n{}",
                 self.env.queue.now() as f64 / SECOND as f64,
                 self.plan.nodes,
-                self.plan.replication,
+                self.plan.replication_factor,
                 self.plan.fsync,
                 self.plan.skew,
                 self.plan.faults,
                 String::from_utf8_lossy(&self.plan.keys[self.last_checked_key].name),
                 self.checkers.key(self.last_checked_key).replicas,
-                self.history.tail(self.last_checked_key, HISTORY_LINES),
+                self.history.format_last_operations(self.last_checked_key, HISTORY_LINES),
             )),
         }
     }
@@ -91,8 +91,8 @@ impl World {
         self.wait_for_final_ring()?;
         self.recovered_at = Some(self.env.queue.now());
         self.are_clients_stopped = false;
-        (0..self.clients.len()).for_each(|client| self.env.queue.after(0, Event::Client { client }));
-        self.run_until(self.env.queue.now() + RECOVERED_TIME + self.plan.think_time)?;
+        (0..self.clients.len()).for_each(|client| self.env.queue.after(0, Event::ClientStep { client }));
+        self.run_until(self.env.queue.now() + RUN_TIME_AFTER_RECOVERY + self.plan.think_time)?;
         self.are_clients_stopped = true;
         self.run_until(self.env.queue.now() + DRAIN_TIME)?;
         self.check_idle()?;
@@ -116,16 +116,17 @@ impl World {
                 self.env.handoff.check_fallback_rows_deleted(&self.nodes, &self.ring)?;
             }
         }
-        self.report.before_reads = self.checkers.convergence(&self.plan.keys, &self.nodes, &self.env);
+        self.report.convergence_after_healing =
+            self.checkers.count_converged_keys(&self.plan.keys, &self.nodes, &self.env);
         if self.plan.ends_with_repair {
             self.run_anti_entropy()?;
             self.sweep_all_nodes();
-            self.check_equal()?;
+            self.check_replicas_equal()?;
             self.check_merkle_digests()?;
         }
         self.read_all_keys()?;
         self.sweep_all_nodes();
-        self.check_equal()?;
+        self.check_replicas_equal()?;
         self.check_keyspace()?;
         self.run_tombstone_gc()
     }
@@ -163,7 +164,9 @@ impl World {
                 return format!("node {} has not agreed on the time with its peers", node.index);
             }
         }
-        if let Some(message) = self.rejected_clock(true_time).or_else(|| self.expired_members()) {
+        if let Some(message) =
+            self.describe_rejected_clock(true_time).or_else(|| self.describe_expired_members())
+        {
             return message;
         }
         for owner in 0..self.plan.nodes {
@@ -181,9 +184,9 @@ impl World {
     }
 
     /// Describes a hybrid logical clock that is so far ahead that another node rejects it.
-    fn rejected_clock(&self, true_time: UnixMillis) -> Option<String> {
-        let clocks: Vec<_> = self.nodes.iter().filter_map(|node| node.process.as_ref()).collect();
-        for observer in &clocks {
+    fn describe_rejected_clock(&self, true_time: UnixMillis) -> Option<String> {
+        let processes: Vec<_> = self.nodes.iter().filter_map(|node| node.process.as_ref()).collect();
+        for observer in &processes {
             let accepted_ms = observer
                 .control
                 .core
@@ -192,7 +195,7 @@ impl World {
                 .millis()
                 .max(true_time.0)
                 .max(observer.hlc.now().millis());
-            if let Some(ahead) = clocks.iter().find(|other| other.hlc.now().millis() > accepted_ms) {
+            if let Some(ahead) = processes.iter().find(|other| other.hlc.now().millis() > accepted_ms) {
                 return Some(format!("a clock is {} ms ahead", ahead.hlc.ahead_ms(true_time)));
             }
         }
@@ -201,7 +204,7 @@ impl World {
 
     /// Describes the expired members that have not rejoined empty, or that some node does not know to have
     /// rejoined.
-    fn expired_members(&self) -> Option<String> {
+    fn describe_expired_members(&self) -> Option<String> {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         let expired: BTreeSet<_> = processes.flat_map(|process| process.topology.expired_members()).collect();
         (!expired.is_empty()).then(|| format!("the expired members {expired:?} have not rejoined"))
@@ -219,7 +222,7 @@ impl World {
 
     /// Runs until no node holds a hint (invariant 6).
     fn drain_hints(&mut self) -> Result<(), String> {
-        let end = self.env.queue.now() + HINTS_TIME_MAX;
+        let end = self.env.queue.now() + HINT_REPLAY_TIME_MAX;
         while let Some(message) = self.nodes.iter().find_map(|node| {
             let stats = node.process.as_ref()?.store.hint_stats();
             (!stats.is_empty()).then(|| format!("node {} still holds hints: {stats:?}", node.index))
@@ -249,7 +252,7 @@ impl World {
                 return Err(format!(
                     "node {} has not completed anti-entropy: {}",
                     unfinished.index,
-                    unfinished.status(end)
+                    unfinished.repair_and_gc_status(end)
                 ));
             }
             self.run_until(self.env.queue.now() + SECOND)?;
@@ -283,16 +286,16 @@ impl World {
     /// remains on any disk, and that live data is unchanged.
     fn run_tombstone_gc(&mut self) -> Result<(), String> {
         let Some(grace) = self.env.grace else { return Ok(()) };
-        let live = self.live_keys();
+        let values_before = self.visible_values();
         let end = self.env.queue.now() + PURGE_GRACE_PERIODS_MAX * grace + REPAIR_TIME_MAX;
-        let dead_before = Hlc::from_millis(true_time_ms(self.env.queue.now()));
-        while let Some(message) = self.leftover_tombstone(dead_before) {
+        let deleted_before = Hlc::from_millis(true_time_ms(self.env.queue.now()));
+        while let Some(message) = self.describe_leftover_tombstone(deleted_before) {
             if self.env.queue.now() > end {
                 return Err(message);
             }
             self.run_until(self.env.queue.now() + 10 * SECOND)?;
         }
-        for (key, (before, after)) in live.iter().zip(self.live_keys()).enumerate() {
+        for (key, (before, after)) in values_before.iter().zip(self.visible_values()).enumerate() {
             self.last_checked_key = key;
             for (before, after) in before.iter().zip(&after) {
                 let is_resurrected = before.is_none() && after.is_some();
@@ -308,12 +311,14 @@ impl World {
         Ok(())
     }
 
-    fn leftover_tombstone(&self, dead_before: Hlc) -> Option<String> {
-        self.nodes.iter().find_map(|node| node.leftover_tombstone(self.env.queue.now(), dead_before))
+    fn describe_leftover_tombstone(&self, deleted_before: Hlc) -> Option<String> {
+        self.nodes
+            .iter()
+            .find_map(|node| node.describe_leftover_tombstone(self.env.queue.now(), deleted_before))
     }
 
     /// The client-visible content of each replica of each key.
-    fn live_keys(&self) -> Vec<Vec<Option<VisibleValue>>> {
+    fn visible_values(&self) -> Vec<Vec<Option<VisibleValue>>> {
         let true_time = UnixMillis(true_time_ms(self.env.queue.now()));
         let visible = |record: &Record| {
             let view = format!("{:?}", record.view(true_time)?);
@@ -362,10 +367,10 @@ impl World {
             for level in [Consistency::Quorum, Consistency::All] {
                 let node = self.env.random.index(self.plan.nodes);
                 let worker = self.env.random.index(WORKERS);
-                let levels = Levels { read: level, write: level, quorums: Quorums::Strict };
+                let levels = Levels { read: level, write: level, quorum_mode: QuorumMode::Strict };
                 let tag =
                     self.submit(None, node, worker, PlannedOperation { key, action: Action::Get, levels });
-                let Outcome::Record(record) = self.outcome_of(tag)? else {
+                let Outcome::Record(record) = self.wait_for_outcome(tag)? else {
                     return Err(format!(
                         "a read failed after the cluster had healed\n{}",
                         self.history.get(tag)
@@ -394,10 +399,10 @@ impl World {
 
     /// Checks invariant 6: all replicas of every key are equal, cell for cell, both in point reads and in a
     /// full scan.
-    fn check_equal(&mut self) -> Result<(), String> {
+    fn check_replicas_equal(&mut self) -> Result<(), String> {
         for (index, key) in self.plan.keys.iter().enumerate() {
             self.last_checked_key = index;
-            self.checkers.check_equal(index, key, &self.nodes, &self.env)?;
+            self.checkers.check_replicas_equal(index, key, &self.nodes, &self.env)?;
         }
         for node in &self.nodes {
             self.check_scan(node)?;
@@ -407,7 +412,7 @@ impl World {
 
     /// Checks that a node's incrementally maintained key count matches a full scan, after any pending recount
     /// has finished.
-    fn check_count(&self, node: &Node, entries: &[(u8, Vec<u8>, Record)]) -> Result<(), String> {
+    fn check_key_count(&self, node: &Node, entries: &[(u8, Vec<u8>, Record)]) -> Result<(), String> {
         let now = UnixMillis(true_time_ms(self.env.queue.now()));
         let (live, counts) = node
             .with_store(|store| {
@@ -433,7 +438,7 @@ impl World {
     fn check_scan(&self, node: &Node) -> Result<(), String> {
         let page = node.with_store(|store| store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, true));
         let page = page.map_err(|error| error.to_string())?;
-        self.check_count(node, &page.entries)?;
+        self.check_key_count(node, &page.entries)?;
         let mut scanned: BTreeMap<&[u8], &Record> =
             page.entries.iter().map(|(_, name, record)| (&name[..], record)).collect();
         for key in &self.plan.keys {
@@ -442,8 +447,9 @@ impl World {
             let read = node.stored_record(key.key_ref());
             // Deleted and expired rows below the GC watermark may still be on disk, but reads hide them.
             let gc_watermark = self.env.gc_watermark(key.key_ref().slot());
-            let alive = |record: &Record| normalize(&record.apply_gc_watermark(gc_watermark), key.key_ref());
-            if alive(&read) != alive(&scanned) {
+            let normalized =
+                |record: &Record| normalize(&record.apply_gc_watermark(gc_watermark), key.key_ref());
+            if normalized(&read) != normalized(&scanned) {
                 return Err(format!(
                     "node {}: a read of {} returns {read:?}, but a scan returns {scanned:?}",
                     node.index,

@@ -4,7 +4,7 @@
 //! Every seed enables its own subset of features (swarm testing; Groce et al., 2012). A run in which all
 //! faults occur constantly hides the bugs that need a quiet minute between two faults.
 
-use gyre_cluster::level::Quorums;
+use gyre_cluster::level::QuorumMode;
 use gyre_storage::{FsyncPolicy, StoreOptions};
 
 use crate::fault::FaultKind;
@@ -13,7 +13,7 @@ use crate::mutation::Mutation;
 use crate::network::NetworkConditions;
 use crate::queue::{HOUR, MINUTE, MS, Micros, SECOND};
 use crate::random::{Random, mix};
-use crate::split::{SPLIT_AT, SPLIT_FOR};
+use crate::split::{PARTITION_DURATION, PARTITION_START};
 use crate::transactions::TransactionSettings;
 
 /// The parameters that the caller fixes. The seed determines the rest.
@@ -51,7 +51,7 @@ pub(crate) struct RunPlan {
     pub(crate) has_client_caching: bool,
     /// The transaction settings, if clients run transactions.
     pub(crate) transactions: Option<TransactionSettings>,
-    pub(crate) replication: usize,
+    pub(crate) replication_factor: usize,
     /// The duration of the workload.
     pub(crate) duration: Micros,
     pub(crate) mutation: Option<Mutation>,
@@ -78,7 +78,7 @@ pub(crate) struct RunPlan {
     pub(crate) fsync: FsyncPolicy,
     pub(crate) row_cache_bytes: usize,
     /// Whether reads that miss the row cache must touch the disk.
-    pub(crate) is_cold: bool,
+    pub(crate) has_cold_disk: bool,
     /// The maximum wall clock skew, in microseconds.
     pub(crate) skew: Micros,
     pub(crate) keys: Vec<Key>,
@@ -90,7 +90,7 @@ pub(crate) struct RunPlan {
     /// Whether all operations are at QUORUM.
     pub(crate) is_quorum_only: bool,
     /// The start time and duration of a partition into two halves.
-    pub(crate) split: Option<(Micros, Micros)>,
+    pub(crate) half_partition: Option<(Micros, Micros)>,
     /// The number of operations per thousand that use sloppy quorums.
     pub(crate) sloppy_per_mille: u64,
     /// The number of steps per thousand that go to the first key of their kind, the hot key.
@@ -208,7 +208,7 @@ impl RunPlan {
             has_ring_changes: false,
             has_client_caching: false,
             transactions: None,
-            replication: if random.chance(100) { 5 } else { 3 },
+            replication_factor: if random.chance(100) { 5 } else { 3 },
             duration,
             mutation: options.mutation,
             trace: options.trace,
@@ -230,7 +230,7 @@ impl RunPlan {
                 FsyncPolicy::No,
             ]),
             row_cache_bytes: random.pick(&[0, 600 << 10, 16 << 20, 16 << 20]),
-            is_cold: random.chance(300),
+            has_cold_disk: random.chance(300),
             skew: random.pick(&[0, 5 * MS, 100 * MS, 240 * MS]),
             keys: (if is_sparse { sparse_keys() } else { keys(&mut random) })
                 .into_iter()
@@ -240,7 +240,7 @@ impl RunPlan {
             think_time,
             client_timeout: random.within(SECOND..6 * SECOND),
             is_quorum_only: false,
-            split: None,
+            half_partition: None,
             sloppy_per_mille: if is_sparse { 1_000 } else { random.pick(&[0, 200, 500, 1_000]) },
             hot_per_mille: random.pick(&[0, 100, 600]),
             faults: match (is_fault_free, is_sparse) {
@@ -250,8 +250,8 @@ impl RunPlan {
                 // If most clocks jump, nodes reject each other for up to an hour, and a short run would test
                 // nothing else.
                 (false, false) => {
-                    let most = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::ClockStorms);
-                    faults(&mut random, &most.collect::<Vec<FaultKind>>())
+                    let kinds = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::ClockStorms);
+                    faults(&mut random, &kinds.collect::<Vec<FaultKind>>())
                 }
             },
             fault_gap,
@@ -276,7 +276,7 @@ impl RunPlan {
         RunPlan {
             nodes,
             owners: nodes,
-            replication: 3,
+            replication_factor: 3,
             keys: keys.collect(),
             think_time: scale * random.within(20 * SECOND..60 * SECOND),
             clients: 6,
@@ -302,7 +302,7 @@ impl RunPlan {
         RunPlan {
             owners: random.within(3..nodes.max(4) as u64) as usize,
             has_ring_changes: true,
-            replication: 3,
+            replication_factor: 3,
             duration: options.hours.map_or_else(|| random.within(MINUTE..4 * MINUTE), |_| plan.duration),
             flush_gap: None,
             ends_with_repair: true,
@@ -335,17 +335,18 @@ impl RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7472_616e));
         let nodes = options.nodes.unwrap_or_else(|| random.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6]));
         let plan = RunPlan::new(seed, SimulationOptions { nodes: Some(nodes), ..options });
-        let replication = random.pick(&[3, 3, 3, 5]);
-        let settings = |quorums, has_latency_bound| {
-            let is_serializable = has_latency_bound || quorums == Quorums::Strict || nodes <= replication;
+        let replication_factor = random.pick(&[3, 3, 3, 5]);
+        let settings = |quorum_mode, has_latency_bound| {
+            let is_serializable =
+                has_latency_bound || quorum_mode == QuorumMode::Strict || nodes <= replication_factor;
             // With one of two nodes down there is no majority, and a transaction in flight waits for its
             // timeout.
             let has_latency_bound = has_latency_bound && nodes != 2;
-            Some(TransactionSettings { quorums, is_serializable, has_latency_bound })
+            Some(TransactionSettings { quorum_mode, is_serializable, has_latency_bound })
         };
         let plan = RunPlan {
             owners: nodes,
-            replication,
+            replication_factor,
             keys: Vec::new(),
             clients: random.within(3..9) as usize,
             think_time: random.log_uniform(20 * MS..400 * MS),
@@ -360,7 +361,7 @@ impl RunPlan {
             // One node at a time is killed or frozen, on a good network. Each node recovers before the next
             // one fails.
             0..30 => RunPlan {
-                transactions: settings(random.pick(&[Quorums::Strict, Quorums::Sloppy]), true),
+                transactions: settings(random.pick(&[QuorumMode::Strict, QuorumMode::Sloppy]), true),
                 faults: faults(&mut random, &[FaultKind::Kills, FaultKind::Pauses]),
                 fault_gap: 7 * SECOND..8 * SECOND,
                 fault_duration: 50 * MS..3 * SECOND,
@@ -369,17 +370,17 @@ impl RunPlan {
                 ..plan
             },
             30..40 if nodes > 3 => RunPlan {
-                transactions: settings(Quorums::Strict, false),
+                transactions: settings(QuorumMode::Strict, false),
                 owners: random.within(3..nodes as u64 + 1) as usize,
                 has_ring_changes: true,
-                replication: 3,
+                replication_factor: 3,
                 repair_interval: Some(10 * SECOND),
                 duration: 3 * plan.duration,
                 think_time: 3 * plan.think_time,
                 faults: faults(&mut random, &RING_CHANGE_FAULTS),
                 ..plan
             },
-            share => {
+            roll => {
                 // Unless every write is synced, a power failure may lose what was acknowledged.
                 let is_allowed = |kind: &FaultKind| match kind {
                     FaultKind::PowerLosses | FaultKind::SyncFailures => plan.fsync == FsyncPolicy::Always,
@@ -388,7 +389,10 @@ impl RunPlan {
                 };
                 let kinds: Vec<FaultKind> = FaultKind::ALL.into_iter().filter(is_allowed).collect();
                 RunPlan {
-                    transactions: settings(if share < 80 { Quorums::Strict } else { Quorums::Sloppy }, false),
+                    transactions: settings(
+                        if roll < 80 { QuorumMode::Strict } else { QuorumMode::Sloppy },
+                        false,
+                    ),
                     faults: faults(&mut random, &kinds),
                     network_conditions: if random.chance(500) {
                         good_network()
@@ -413,10 +417,10 @@ impl RunPlan {
             KeyKind::Siblings,
         ];
         RunPlan {
-            duration: SPLIT_AT + SPLIT_FOR + SECOND,
+            duration: PARTITION_START + PARTITION_DURATION + SECOND,
             clients: 2 * nodes,
             think_time: SECOND,
-            split: Some((SPLIT_AT, SPLIT_FOR)),
+            half_partition: Some((PARTITION_START, PARTITION_DURATION)),
             hot_per_mille: 50,
             ..RunPlan::fault_free(seed, nodes, &kinds, SPLIT_KEYS)
         }
@@ -429,7 +433,7 @@ impl RunPlan {
             has_ring_changes: true,
             // Clients run until the ring transition has completed.
             duration: 0,
-            split: None,
+            half_partition: None,
             sloppy_per_mille: 500,
             has_idle_ticks: false,
             repair_interval: Some(MINUTE),
@@ -480,7 +484,7 @@ impl RunPlan {
             RunPlan::new(seed, SimulationOptions { nodes: Some(nodes), ..SimulationOptions::default() });
         let keys = (0..keys).map(|index| Key::new(index, kinds[index % kinds.len()]));
         RunPlan {
-            replication: 3,
+            replication_factor: 3,
             // These scenarios test hinted handoff, so it must work without anti-entropy.
             repair_interval: None,
             flush_gap: None,
@@ -499,7 +503,7 @@ impl RunPlan {
 
     /// Whether the plan has no faults other than a slow and lossy network.
     pub(crate) fn is_fault_free(&self) -> bool {
-        self.faults.is_empty() && self.split.is_none()
+        self.faults.is_empty() && self.half_partition.is_none()
     }
 
     /// Whether wall clocks stay within the allowed drift of each other.
@@ -539,7 +543,7 @@ fn good_network() -> NetworkConditions {
         latency: 100,
         jitter: 2 * MS,
         tail_per_mille: 5,
-        tail: 20 * MS,
+        tail_delay_max: 20 * MS,
         loss_per_mille: 1,
         duplicates_per_mille: 0,
         queue_full_per_10k: 0,
@@ -553,7 +557,7 @@ fn network_conditions(random: &mut Random, has_unbounded_queues: bool) -> Networ
         latency,
         jitter,
         tail_per_mille: random.pick(&[0, 5, 30]),
-        tail: random.pick(&[20 * MS, 200 * MS, 3 * SECOND]),
+        tail_delay_max: random.pick(&[20 * MS, 200 * MS, 3 * SECOND]),
         loss_per_mille: random.pick(&[0, 0, 10, 50, 200]),
         duplicates_per_mille: random.pick(&[0, 0, 10, 100]),
         queue_full_per_10k: if has_unbounded_queues { 0 } else { random.pick(&[0, 0, 5, 50]) },
@@ -577,9 +581,9 @@ fn sparse_keys() -> Vec<Key> {
 
 /// A nonempty random subset of `kinds`.
 fn faults(random: &mut Random, kinds: &[FaultKind]) -> Vec<FaultKind> {
-    let share = random.pick(&[150, 300, 600]);
+    let per_mille = random.pick(&[150, 300, 600]);
     let mut faults = kinds.to_vec();
-    faults.retain(|_| random.chance(share));
+    faults.retain(|_| random.chance(per_mille));
     if faults.is_empty() {
         faults.push(random.pick(kinds));
     }

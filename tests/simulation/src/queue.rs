@@ -58,24 +58,24 @@ impl<E> Queue<E> {
         }
         let Scheduled { at, sequence, event } = self.heap.pop()?;
         self.now = at;
-        self.fold(at);
-        self.fold(sequence);
+        self.hash_word(at);
+        self.hash_word(sequence);
         Some(*event)
     }
 
     /// Adds `word` to the trace hash.
-    pub(crate) fn fold(&mut self, word: u64) {
+    pub(crate) fn hash_word(&mut self, word: u64) {
         self.hash = mix(self.hash.rotate_left(7) ^ word);
     }
 
     /// Adds `bytes` to the trace hash.
-    pub(crate) fn fold_bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn hash_bytes(&mut self, bytes: &[u8]) {
         for chunk in bytes.chunks(8) {
             let mut word = [0; 8];
             word[..chunk.len()].copy_from_slice(chunk);
-            self.fold(u64::from_le_bytes(word));
+            self.hash_word(u64::from_le_bytes(word));
         }
-        self.fold(bytes.len() as u64);
+        self.hash_word(bytes.len() as u64);
     }
 
     /// The hash of the event trace, which is equal for two runs of the same seed.
@@ -128,7 +128,7 @@ mod tests {
             let mut queue = Queue::new();
             times.iter().for_each(|&at| queue.at(at, ()));
             while queue.next_until(100).is_some() {}
-            queue.fold_bytes(bytes);
+            queue.hash_bytes(bytes);
             queue.hash()
         };
         assert_eq!(run([1, 2], b"abcdefghi"), run([1, 2], b"abcdefghi"));

@@ -49,8 +49,8 @@ impl Random {
 }
 
 /// Hashes `z`.
-pub(crate) fn mix(z: u64) -> u64 {
-    fastrand::Rng::with_seed(z).u64(..)
+pub(crate) fn mix(value: u64) -> u64 {
+    fastrand::Rng::with_seed(value).u64(..)
 }
 
 #[cfg(test)]

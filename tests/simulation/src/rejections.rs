@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use gyre_cluster::level::Quorums;
+use gyre_cluster::level::QuorumMode;
 
 use crate::history::{Operation, OperationStatus};
 use crate::node::Node;
@@ -16,7 +16,7 @@ pub struct RejectionCounts {
     /// The node had just started, and had not yet compared its clock with its peers'.
     pub clock_unverified: u64,
     /// The node's store had failed.
-    pub failed: u64,
+    pub store_failed: u64,
     /// Under STRICT, too few replicas were known to be alive.
     pub strict: u64,
     /// Under SLOPPY, too few nodes were known to be alive, or a read-modify-write had no available primary.
@@ -28,13 +28,13 @@ pub struct RejectionCounts {
 impl RejectionCounts {
     /// Counts `operation`, which `node` rejected.
     pub(crate) fn count(&mut self, operation: &Operation, node: &Node) {
-        let counter = match (&node.process, operation.levels.quorums) {
-            _ if operation.end == OperationStatus::Overloaded => &mut self.overloaded,
+        let counter = match (&node.process, operation.levels.quorum_mode) {
+            _ if operation.status == OperationStatus::Overloaded => &mut self.overloaded,
             (None, _) => &mut self.stopped,
             (Some(process), _) if !process.hlc.is_trusted() => &mut self.clock_unverified,
-            (Some(process), _) if process.store.poisoned().is_some() => &mut self.failed,
-            (Some(_), Quorums::Strict) => &mut self.strict,
-            (Some(_), Quorums::Sloppy) => &mut self.sloppy,
+            (Some(process), _) if process.store.poisoned().is_some() => &mut self.store_failed,
+            (Some(_), QuorumMode::Strict) => &mut self.strict,
+            (Some(_), QuorumMode::Sloppy) => &mut self.sloppy,
         };
         *counter += 1;
     }
@@ -43,7 +43,7 @@ impl RejectionCounts {
     pub(crate) fn add(&mut self, other: &RejectionCounts) {
         self.stopped += other.stopped;
         self.clock_unverified += other.clock_unverified;
-        self.failed += other.failed;
+        self.store_failed += other.store_failed;
         self.strict += other.strict;
         self.sloppy += other.sloppy;
         self.overloaded += other.overloaded;
@@ -52,10 +52,10 @@ impl RejectionCounts {
 
 impl fmt::Display for RejectionCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let RejectionCounts { stopped, clock_unverified, failed, strict, sloppy, overloaded } = self;
+        let RejectionCounts { stopped, clock_unverified, store_failed, strict, sloppy, overloaded } = self;
         write!(
             f,
-            "unavailable: {stopped} on stopped nodes, {clock_unverified} before clock agreement, {failed} on nodes with a \
+            "unavailable: {stopped} on stopped nodes, {clock_unverified} before clock agreement, {store_failed} on nodes with a \
              failed disk, {strict} STRICT and {sloppy} SLOPPY with too few live nodes, {overloaded} on overloaded nodes"
         )
     }

@@ -32,7 +32,7 @@ pub struct SimulationReport {
     /// Operations that timed out.
     pub timed_out: u64,
     /// Operations whose node stopped.
-    pub lost: u64,
+    pub lost_in_crashes: u64,
     /// Operations that their clients abandoned.
     pub abandoned: u64,
     /// Versions assigned.
@@ -48,7 +48,7 @@ pub struct SimulationReport {
     /// Disks that were replaced by empty ones.
     pub disks_lost: u64,
     /// Stores that stopped accepting writes because their disk failed.
-    pub poisoned: u64,
+    pub stores_failed: u64,
     /// Messages rejected because their sender's clock was too far ahead.
     pub clock_rejections: u64,
     /// Acknowledged writes that lost to earlier ones, because some clock was further ahead than allowed.
@@ -58,22 +58,22 @@ pub struct SimulationReport {
     /// How often a disk became full.
     pub disks_filled: u64,
     /// How often a node marked a peer as down.
-    pub suspicions: u64,
+    pub peers_marked_down: u64,
     /// How often a worker marked a peer as unresponsive because its link had stalled.
     pub link_stalls: u64,
     /// Records sent by hinted handoff.
-    pub replayed: u64,
+    pub hints_replayed: u64,
     /// Rows removed by the expiry sweeper.
-    pub swept: u64,
-    pub purged: u64,
+    pub rows_swept: u64,
+    pub keys_purged: u64,
     /// Expired members that rejoined empty.
     pub expired_members: u64,
     /// Ring transition steps that were decided.
     pub ring_changes: u64,
     /// Database flushes that were started.
-    pub flushes: u64,
+    pub flushes_started: u64,
     /// Database flushes that were acknowledged.
-    pub flushed: u64,
+    pub flushes_acknowledged: u64,
     /// Transactions that were committed, rejected, and in doubt.
     pub transactions: [u64; 3],
     /// Transaction retries.
@@ -91,7 +91,7 @@ pub struct SimulationReport {
     /// Operations on strings that passed the linearizability check.
     pub linearizable_operations: u64,
     /// Replica agreement after healing, before every key was read at ALL.
-    pub before_reads: ConvergenceCounts,
+    pub convergence_after_healing: ConvergenceCounts,
 }
 
 impl SimulationReport {
@@ -99,13 +99,13 @@ impl SimulationReport {
         SimulationReport { runs: 1, nodes: plan.nodes as u64, ..SimulationReport::default() }
     }
 
-    pub(crate) fn count(&mut self, operation: &Operation) {
+    pub(crate) fn count_operation(&mut self, operation: &Operation) {
         self.operations += 1;
-        match operation.end {
+        match operation.status {
             OperationStatus::Done | OperationStatus::NoEffect => self.done += 1,
             OperationStatus::Unavailable | OperationStatus::Overloaded => self.unavailable += 1,
             OperationStatus::TimedOut => self.timed_out += 1,
-            OperationStatus::Lost => self.lost += 1,
+            OperationStatus::Lost => self.lost_in_crashes += 1,
             OperationStatus::Pending => {}
         }
     }
@@ -117,12 +117,12 @@ impl SimulationReport {
         self.versions_assigned = env.journal.rows_created();
         self.commits = env.commits;
         self.undetected_clock_errors = env.undetected_clock_errors;
-        self.suspicions = env.suspicions;
+        self.peers_marked_down = env.peers_marked_down;
         self.link_stalls = env.link_stalls;
         self.disks_filled = env.disks_filled;
-        self.replayed = env.replayed;
-        self.swept = env.swept;
-        self.purged = env.purged;
+        self.hints_replayed = env.hints_replayed;
+        self.rows_swept = env.rows_swept;
+        self.keys_purged = env.keys_purged;
         self.repair_sessions = env.repair_sessions;
         self.rows_repaired = env.rows_repaired;
         self.faults_injected = faults_injected;
@@ -140,7 +140,7 @@ impl SimulationReport {
         self.unavailable += other.unavailable;
         self.rejections.add(&other.rejections);
         self.timed_out += other.timed_out;
-        self.lost += other.lost;
+        self.lost_in_crashes += other.lost_in_crashes;
         self.abandoned += other.abandoned;
         self.versions_assigned += other.versions_assigned;
         self.commits += other.commits;
@@ -148,30 +148,30 @@ impl SimulationReport {
         self.crashes += other.crashes;
         self.batches_lost += other.batches_lost;
         self.disks_lost += other.disks_lost;
-        self.poisoned += other.poisoned;
+        self.stores_failed += other.stores_failed;
         self.clock_rejections += other.clock_rejections;
         self.superseded_writes += other.superseded_writes;
         self.undetected_clock_errors += other.undetected_clock_errors;
-        self.suspicions += other.suspicions;
+        self.peers_marked_down += other.peers_marked_down;
         self.link_stalls += other.link_stalls;
         self.disks_filled += other.disks_filled;
-        self.replayed += other.replayed;
+        self.hints_replayed += other.hints_replayed;
         self.cache_entries += other.cache_entries;
         self.invalidations += other.invalidations;
         self.keys_handed_off += other.keys_handed_off;
-        self.swept += other.swept;
-        self.purged += other.purged;
+        self.rows_swept += other.rows_swept;
+        self.keys_purged += other.keys_purged;
         self.expired_members += other.expired_members;
         self.ring_changes += other.ring_changes;
-        self.flushes += other.flushes;
-        self.flushed += other.flushed;
+        self.flushes_started += other.flushes_started;
+        self.flushes_acknowledged += other.flushes_acknowledged;
         self.transactions.iter_mut().zip(other.transactions).for_each(|(sum, more)| *sum += more);
         self.transaction_retries += other.transaction_retries;
         self.repair_sessions += other.repair_sessions;
         self.rows_repaired += other.rows_repaired;
         self.linearizable_operations += other.linearizable_operations;
-        self.before_reads.equal += other.before_reads.equal;
-        self.before_reads.different += other.before_reads.different;
+        self.convergence_after_healing.equal += other.convergence_after_healing.equal;
+        self.convergence_after_healing.different += other.convergence_after_healing.different;
     }
 }
 
@@ -189,7 +189,7 @@ impl fmt::Display for SimulationReport {
             self.done,
             self.unavailable,
             self.timed_out,
-            self.lost,
+            self.lost_in_crashes,
             self.abandoned,
             self.linearizable_operations
         )?;
@@ -211,12 +211,12 @@ impl fmt::Display for SimulationReport {
             self.crashes,
             self.batches_lost,
             self.disks_lost,
-            self.poisoned,
+            self.stores_failed,
             self.disks_filled,
             self.clock_rejections,
             self.superseded_writes,
             self.undetected_clock_errors,
-            self.suspicions,
+            self.peers_marked_down,
             self.link_stalls
         )?;
         write!(
@@ -227,20 +227,20 @@ impl fmt::Display for SimulationReport {
              ({} were required to), and {} more converged later",
             self.versions_assigned,
             self.commits,
-            self.replayed,
-            self.swept,
-            self.purged,
+            self.hints_replayed,
+            self.rows_swept,
+            self.keys_purged,
             self.expired_members,
-            self.flushed,
-            self.flushes,
+            self.flushes_acknowledged,
+            self.flushes_started,
             self.rows_repaired,
             self.repair_sessions,
             self.ring_changes,
             self.cache_entries,
             self.invalidations,
-            self.before_reads.equal,
+            self.convergence_after_healing.equal,
             self.keys_handed_off,
-            self.before_reads.different
+            self.convergence_after_healing.different
         )
     }
 }

@@ -18,22 +18,26 @@ use crate::world::World;
 /// nodes, and then proceed without them.
 const TRANSITION_TIME_MAX: Micros = 10 * MINUTE;
 /// The time between two operator requests.
-const GAP: std::ops::Range<Micros> = 5 * SECOND..60 * SECOND;
+const REQUEST_GAP: std::ops::Range<Micros> = 5 * SECOND..60 * SECOND;
 
 impl World {
     /// Requests a random ring change through a random node, and schedules the next one.
     pub(crate) fn request_random_ring_change(&mut self) {
-        if self.is_healing {
+        if self.are_faults_stopped {
             return;
         }
         let (node, member) = (self.env.random.index(self.plan.nodes), self.env.random.index(self.plan.nodes));
         let (choice, vnodes) = (self.env.random.below(10), self.env.random.within(4..16) as u32);
-        self.request_ring_change(node, |topology, at| match choice {
-            0..4 => drop(topology.set_directive(node_id(member), at, Directive::Leave { is_dead: false })),
-            4..9 => drop(topology.set_directive(node_id(member), at, Directive::Own { rack: None, vnodes })),
-            _ => topology.cancel_pending_changes(at),
+        self.request_ring_change(node, |topology, version| match choice {
+            0..4 => {
+                topology.set_directive(node_id(member), version, Directive::Leave { is_dead: false });
+            }
+            4..9 => {
+                topology.set_directive(node_id(member), version, Directive::Own { rack: None, vnodes });
+            }
+            _ => topology.cancel_pending_changes(version),
         });
-        let gap = self.env.random.within(GAP);
+        let gap = self.env.random.within(REQUEST_GAP);
         self.schedule_fault(gap, FaultEvent::RingChange);
     }
 
@@ -42,7 +46,7 @@ impl World {
         let Some(Process { topology, hlc, .. }) = &self.nodes[node].process else { return };
         let mut topology = topology.clone();
         change(&mut topology, Version { hlc: hlc.now(), node: node_id(node).0 });
-        self.nodes[node].install(&mut self.env, topology);
+        self.nodes[node].install_topology(&mut self.env, topology);
     }
 
     /// Requests that all nodes become owners. The request is submitted on every node, because nodes that have
@@ -54,11 +58,15 @@ impl World {
         // Wait until all nodes are running.
         self.run_until(self.env.queue.now() + 5 * SECOND)?;
         let nodes = self.plan.nodes;
-        let at = Version { hlc: Hlc::from_millis(true_time_ms(self.env.queue.now())), node: u64::MAX };
+        let version = Version { hlc: Hlc::from_millis(true_time_ms(self.env.queue.now())), node: u64::MAX };
         for node in 0..nodes {
             self.request_ring_change(node, |topology, _| {
                 for member in 0..nodes {
-                    topology.set_directive(node_id(member), at, Directive::Own { rack: None, vnodes: 8 });
+                    topology.set_directive(
+                        node_id(member),
+                        version,
+                        Directive::Own { rack: None, vnodes: 8 },
+                    );
                 }
             });
         }
@@ -89,7 +97,7 @@ impl World {
         let processes = || self.nodes.iter().filter_map(|node| Some((node.index, node.process.as_ref()?)));
         let (_, first) = processes().next()?;
         let plan = &first.topology.plan;
-        if plan.change.is_some() || plan.layout.owners.len() < self.plan.nodes {
+        if plan.transition.is_some() || plan.layout.owners.len() < self.plan.nodes {
             let obstacles = processes().map(|(index, process)| {
                 let transition = process.control.core.transition();
                 format!("{index}: {:?} {:?}", transition.obstacle(), transition.progress())
@@ -108,7 +116,7 @@ impl World {
         let Some(Process { topology, .. }) = &self.nodes[owner].process else { return };
         if self.plan.has_ring_changes {
             let bytes = topology.encode();
-            self.nodes[owner].send(
+            self.nodes[owner].send_control_message(
                 &mut self.env,
                 node_id(peer),
                 &encoded(&Message::Topology { bytes: &bytes }),

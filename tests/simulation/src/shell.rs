@@ -10,7 +10,7 @@ use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::rmw::SiblingAlert;
 use gyre_cluster::time::MonoMicros;
-use gyre_cluster::topology::Databases;
+use gyre_cluster::topology::DatabaseRange;
 use gyre_cluster::transaction::Intent;
 use gyre_cluster::transaction::paxos::PaxosRequest;
 use gyre_storage::{Cell, Hlc, KeyRef, Projection, Record, Row, Slot, SlotSet, Store, UnixMillis, Version};
@@ -30,8 +30,8 @@ const COMMIT_TIME_MAX: Micros = 5 * SECOND;
 
 /// The environment of one worker's coordinator, for one input.
 pub(crate) struct SimShell<'a> {
-    pub(crate) at: WorkerAddress,
-    pub(crate) boot: u32,
+    pub(crate) address: WorkerAddress,
+    pub(crate) generation: u32,
     /// The highest reading of the node's wall clock so far.
     pub(crate) latest_wall_ms: u64,
     pub(crate) store: &'a Store,
@@ -47,7 +47,7 @@ pub(crate) struct SimShell<'a> {
 
 impl SimShell<'_> {
     pub(crate) fn schedule(&mut self, delay: Micros, payload: WorkerEvent) {
-        let event = Event::Worker { at: self.at, boot: self.boot, payload };
+        let event = Event::Worker { at: self.address, generation: self.generation, payload };
         self.env.queue.after(delay, event);
     }
 
@@ -66,7 +66,7 @@ impl SimShell<'_> {
     /// then acknowledge them.
     fn record_stored(&mut self, key: KeyRef<'_>, record: &Record) {
         let row = (key.hash64(), record.newest_version());
-        self.env.receipts.stored(self.at.node, [row], self.env.queue.now());
+        self.env.receipts.record_stored(self.address.node, [row], self.env.queue.now());
     }
 
     /// Whether a read of `key` would be declined because the key holds a large collection that is not cached.
@@ -78,7 +78,7 @@ impl SimShell<'_> {
     }
 
     /// Schedules the commit of the current batch, unless it is already scheduled.
-    fn open_batch(&mut self) {
+    fn schedule_commit(&mut self) {
         if std::mem::replace(&mut self.pending.is_scheduled, true) {
             return;
         }
@@ -94,10 +94,10 @@ impl SimShell<'_> {
 
     /// Records an operation that waits for a row of the batch.
     fn add_waiter(&mut self, waiter: CommitWaiter, row: &Row<'_>) {
-        self.env.journal.stored(row);
+        self.env.journal.record_stored(row);
         self.pending.row_ids.push((row.key.hash64(), row.version));
         self.pending.waiters.push(waiter);
-        if self.distortion.wants_rows() {
+        if self.distortion.needs_rows() {
             self.pending.rows.push((row.key.key.to_vec(), Record::from_row(row)));
         }
     }
@@ -106,12 +106,12 @@ impl SimShell<'_> {
     /// journal.
     fn record_coordinated(&mut self, row: &Row<'_>) {
         self.last_version = Some(row.version);
-        if row.version.node == node_id(self.at.node).0 {
+        if row.version.node == node_id(self.address.node).0 {
             // The server persists the clock before it sends any output of the event-loop iteration.
             let _ = self.store.persist_clock(row.version.hlc);
         }
         let now = self.env.queue.now();
-        self.env.journal.record_sent(row, self.at.node, self.latest_wall_ms, now);
+        self.env.journal.record_sent(row, self.address.node, self.latest_wall_ms, now);
     }
 }
 
@@ -209,25 +209,25 @@ impl Shell for SimShell<'_> {
             // the event-loop iteration.
             let _ = self.store.persist_clock(self.hlc.now());
         }
-        let Env { queue, random, network, node_indices: names, mutation, .. } = &mut *self.env;
-        let (to, clock) = (names[&to], self.hlc.now());
+        let Env { queue, random, network, node_indices, mutation, .. } = &mut *self.env;
+        let (to, clock) = (node_indices[&to], self.hlc.now());
         if let (Message::Repair { request, .. }, Some(Mutation::NoReadRepair)) = (message, *mutation) {
             return *request == RequestId::NONE
-                || network.forge_response(queue, random, self.at, to, *request, clock);
+                || network.forge_response(queue, random, self.address, to, *request, clock);
         }
         if let (Message::Cas { request, row, .. }, Some(Mutation::AcceptanceAssumed)) = (message, *mutation)
             && row.cell == Cell::Patch
         {
-            network.forge_response(queue, random, self.at, to, *request, clock);
+            network.forge_response(queue, random, self.address, to, *request, clock);
         }
-        network.send(queue, random, self.at, to, message, clock)
+        network.send(queue, random, self.address, to, message, clock)
     }
 
     fn stalled_since(&mut self, peer: NodeId, now: MonoMicros) -> Option<MonoMicros> {
-        let link = LinkIndex::of(self.at, self.env.node_indices[&peer], self.env.network.nodes);
-        let liveness = self.env.network.liveness(link);
-        let since = liveness.stalled_since();
-        if liveness.should_ping(now) {
+        let link = LinkIndex::of(self.address, self.env.node_indices[&peer], self.env.network.nodes);
+        let stall_detector = self.env.network.stall_detector(link);
+        let since = stall_detector.stalled_since();
+        if stall_detector.should_ping(now) {
             self.send(peer, &Message::Ping { nonce: now.0 });
         }
         since
@@ -240,7 +240,7 @@ impl Shell for SimShell<'_> {
             return;
         }
         let Env { queue, random, network, .. } = &mut *self.env;
-        network.respond(queue, random, self.at.node, link, message, self.hlc.now());
+        network.respond(queue, random, self.address.node, link, message, self.hlc.now());
     }
 
     fn may_have_newer(&self, row: &Row<'_>) -> bool {
@@ -249,7 +249,7 @@ impl Shell for SimShell<'_> {
     }
 
     fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool {
-        self.env.journal.reserved(self.at.node, key, version);
+        self.env.journal.record_reservation(self.address.node, key, version);
         self.env.mutation == Some(Mutation::RmwUnmarked) || self.store.begin_rmw(key, version)
     }
 
@@ -267,7 +267,7 @@ impl Shell for SimShell<'_> {
     }
 
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
-        self.env.trace(format_args!("{}: stores {row:?}", self.at.node));
+        self.env.trace(format_args!("{}: stores {row:?}", self.address.node));
         match ticket {
             Ticket::Op(_) | Ticket::Versions(_) => self.record_coordinated(row),
             Ticket::Peer { .. }
@@ -275,41 +275,41 @@ impl Shell for SimShell<'_> {
             | Ticket::Transaction(_)
             | Ticket::LogDeletion(_)
             | Ticket::Ignored => {
-                self.env.journal.received(row);
+                self.env.journal.check_received(row);
             }
         }
-        self.open_batch();
+        self.schedule_commit();
         self.pending.batch.push(row);
-        let string = (row.cell == Cell::Register).then(|| (row.key.hash64(), row.version.hlc));
-        self.add_waiter(CommitWaiter { ticket, string }, row);
+        let register_write = (row.cell == Cell::Register).then(|| (row.key.hash64(), row.version.hlc));
+        self.add_waiter(CommitWaiter { ticket, register_write }, row);
     }
 
     fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
-        self.open_batch();
+        self.schedule_commit();
         let is_stored = self.store.hint(&mut self.pending.batch, target.0, key, missed);
         // The transaction workload's keys are not among the plan's keys.
         let Some(pending_hint) = pending_hint(target, key, missed) else { return };
         if is_stored {
             self.pending.hints.push(pending_hint);
         } else {
-            self.env.handoff.exempt(pending_hint.key, missed);
+            self.env.handoff.exempt_row(pending_hint.key, missed);
         }
     }
 
     fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version) {
-        self.open_batch();
-        self.pending.batch.drop_hint(key, missed);
+        self.schedule_commit();
+        self.pending.batch.record_dropped_hint(key, missed);
         if let Some(key) = Key::index_of(key.key) {
-            self.env.handoff.exempt(key, missed);
+            self.env.handoff.exempt_row(key, missed);
         }
     }
 
     fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
         // The server persists the clock before it sends the reply.
         let _ = self.store.persist_clock(self.hlc.now());
-        self.open_batch();
+        self.schedule_commit();
         self.pending.batch.put_transaction_entry(key, value);
-        self.pending.waiters.push(CommitWaiter { ticket, string: None });
+        self.pending.waiters.push(CommitWaiter { ticket, register_write: None });
     }
 
     fn is_complete(&self, slot: Slot) -> bool {
@@ -326,30 +326,30 @@ impl Shell for SimShell<'_> {
             return Some(self.distortion.read(key, record));
         }
         let delay = self.disk_delay(3 * MS);
-        self.schedule(delay, WorkerEvent::Record { ticket, key: KeyBuf::of(key) });
+        self.schedule(delay, WorkerEvent::RecordRead { ticket, key: KeyBuf::of(key) });
         None
     }
 
     fn scan(&mut self, ticket: Ticket, range: &ScanRange) {
         let delay = self.disk_delay(2 * MS);
-        self.schedule(delay, WorkerEvent::Page { ticket, range: *range });
+        self.schedule(delay, WorkerEvent::PageScanned { ticket, range: *range });
     }
 
     fn count(&mut self, ticket: Ticket, slots: &SlotSet) {
         let delay = self.disk_delay(2 * MS);
-        self.schedule(delay, WorkerEvent::Count { ticket, slots: slots.clone() });
+        self.schedule(delay, WorkerEvent::KeysCounted { ticket, slots: slots.clone() });
     }
 
-    fn set_flush_version(&mut self, ticket: Ticket, databases: Databases, version: Version) {
+    fn set_flush_version(&mut self, ticket: Ticket, databases: DatabaseRange, version: Version) {
         let delay = self.disk_delay(2 * MS);
-        self.env.journal.flushed(version);
-        self.schedule(delay, WorkerEvent::FlushVersion { ticket, databases, version });
+        self.env.journal.record_flush(version);
+        self.schedule(delay, WorkerEvent::FlushVersionStored { ticket, databases, version });
     }
 
-    fn lock(&mut self, key_hash: u64, op: OpId, claim: LockRequest) -> LockResult {
+    fn lock(&mut self, key_hash: u64, op: OpId, request: LockRequest) -> LockResult {
         match self.env.mutation {
             Some(Mutation::KeysUnlocked) => LockResult::Acquired,
-            _ => self.locks.lock(key_hash, self.at.worker, op, claim),
+            _ => self.locks.lock(key_hash, self.address.worker, op, request),
         }
     }
 
@@ -359,22 +359,22 @@ impl Shell for SimShell<'_> {
         }
         if let Some((worker, op)) = self.locks.unlock(key_hash) {
             let delay = self.env.random.below(200);
-            let at = WorkerAddress { worker, ..self.at };
+            let address = WorkerAddress { worker, ..self.address };
             let payload = WorkerEvent::Locked { op, key_hash };
-            self.env.queue.after(delay, Event::Worker { at, boot: self.boot, payload });
+            self.env.queue.after(delay, Event::Worker { at: address, generation: self.generation, payload });
         }
     }
 
-    fn report_siblings(&mut self, key: KeyRef<'_>, crowd: SiblingAlert) {
-        if let (SiblingAlert::Merged { .. }, Some(key)) = (crowd, Key::index_of(key.key)) {
+    fn report_siblings(&mut self, key: KeyRef<'_>, alert: SiblingAlert) {
+        if let (SiblingAlert::Merged { .. }, Some(key)) = (alert, Key::index_of(key.key)) {
             self.env.merged_siblings.push(key);
         }
     }
 
     fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>) {
-        self.env.trace(format_args!("{}: {tag:x?} ends in {outcome:?}", self.at.node));
+        self.env.trace(format_args!("{}: {tag:x?} ends in {outcome:?}", self.address.node));
         self.env.receipts.end(tag, &outcome, receipt, self.env.mutation, self.env.queue.now());
-        self.env.finished.push((tag, outcome));
+        self.env.finished_operations.push((tag, outcome));
     }
 }
 

@@ -14,9 +14,9 @@ use crate::runner::SeedFailure;
 use crate::world::World;
 
 /// When the partition starts.
-pub(crate) const SPLIT_AT: Micros = 20 * SECOND;
+pub(crate) const PARTITION_START: Micros = 20 * SECOND;
 /// The duration of the partition.
-pub(crate) const SPLIT_FOR: Micros = 120 * SECOND;
+pub(crate) const PARTITION_DURATION: Micros = 120 * SECOND;
 /// The time for both halves to detect the partition. Operations may fail until then.
 const DETECTION_TIME_MAX: Micros = 30 * SECOND;
 
@@ -41,14 +41,14 @@ pub struct SplitReport {
     /// Both halves.
     pub halves: [PartitionSideStats; 2],
     /// Plain strings that both halves have set or deleted.
-    pub contended: u64,
+    pub contended_keys: u64,
     /// Acknowledged writes to those strings that last-write-wins discarded: the writes of the half whose last
     /// write was older.
-    pub discarded: u64,
+    pub discarded_writes: u64,
     /// All acknowledged writes to plain strings during the partition.
-    pub written: u64,
+    pub acknowledged_writes: u64,
     /// Counters that both halves incremented. None of their increments is lost.
-    pub counters: u64,
+    pub contended_counters: u64,
     /// The keys that both halves wrote with causal contexts, and the acknowledged writes to them. Each such
     /// write either survives or was superseded by a write whose context covered it.
     pub siblings: (u64, u64),
@@ -63,24 +63,24 @@ pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
     let mut world = World::new(RunPlan::split(seed, nodes));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let half_of = |operation: &Operation| usize::from(operation.node >= nodes / 2);
-    let split = SPLIT_AT..SPLIT_AT + SPLIT_FOR;
+    let partition_period = PARTITION_START..PARTITION_START + PARTITION_DURATION;
     let during_partition = world.history.all().iter().filter(|operation| {
-        operation.client.is_some() && operation.started_at.is_some_and(|at| split.contains(&at))
+        operation.client.is_some() && operation.started_at.is_some_and(|at| partition_period.contains(&at))
     });
     let mut halves = [PartitionSideStats::default(); 2];
     let mut writes: BTreeMap<usize, [Vec<Version>; 2]> = BTreeMap::new();
-    let mut counted: BTreeMap<usize, [bool; 2]> = BTreeMap::new();
+    let mut incremented: BTreeMap<usize, [bool; 2]> = BTreeMap::new();
     let mut siblings: BTreeMap<usize, [u64; 2]> = BTreeMap::new();
     for operation in during_partition {
         let half = half_of(operation);
-        halves[half].count(operation);
-        let is_done = operation.end == OperationStatus::Done;
+        halves[half].count_operation(operation);
+        let is_done = operation.status == OperationStatus::Done;
         match (world.plan.keys[operation.key].kind, operation.action) {
             (KeyKind::Register, Action::Set { .. } | Action::Delete) if is_done => {
                 writes.entry(operation.key).or_default()[half].extend(operation.version);
             }
-            (KeyKind::Counter, Action::Add { .. }) if is_done => {
-                counted.entry(operation.key).or_default()[half] = true;
+            (KeyKind::Counter, Action::Increment { .. }) if is_done => {
+                incremented.entry(operation.key).or_default()[half] = true;
             }
             (KeyKind::Siblings, Action::SetSibling { .. }) if is_done => {
                 siblings.entry(operation.key).or_default()[half] += 1;
@@ -88,31 +88,32 @@ pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
             _ => {}
         }
     }
-    let both = writes.values().filter(|[a, b]| !a.is_empty() && !b.is_empty());
+    let written_by_both = writes.values().filter(|[a, b]| !a.is_empty() && !b.is_empty());
     // The half whose newest write is older loses all its writes, including those that it had overwritten
     // itself.
-    let lost = |[a, b]: &[Vec<Version>; 2]| if a.iter().max() < b.iter().max() { a.len() } else { b.len() };
+    let discarded_count =
+        |[a, b]: &[Vec<Version>; 2]| if a.iter().max() < b.iter().max() { a.len() } else { b.len() };
     Ok(SplitReport {
         run,
         halves,
-        contended: both.clone().count() as u64,
-        discarded: both.map(lost).sum::<usize>() as u64,
-        written: writes.values().flatten().map(Vec::len).sum::<usize>() as u64,
+        contended_keys: written_by_both.clone().count() as u64,
+        discarded_writes: written_by_both.map(discarded_count).sum::<usize>() as u64,
+        acknowledged_writes: writes.values().flatten().map(Vec::len).sum::<usize>() as u64,
         siblings: siblings
             .values()
             .filter(|halves| halves.iter().all(|writes| *writes > 0))
             .fold((0, 0), |(keys, writes), halves| (keys + 1, writes + halves[0] + halves[1])),
-        counters: counted.values().filter(|halves| **halves == [true, true]).count() as u64,
+        contended_counters: incremented.values().filter(|halves| **halves == [true, true]).count() as u64,
     })
 }
 
 impl PartitionSideStats {
-    fn count(&mut self, operation: &Operation) {
+    fn count_operation(&mut self, operation: &Operation) {
         self.requested += 1;
         let started_at = operation.started_at.unwrap_or_default();
-        match operation.end {
+        match operation.status {
             OperationStatus::Done | OperationStatus::NoEffect => self.done += 1,
-            _ if started_at < SPLIT_AT + DETECTION_TIME_MAX => self.failed_initially += 1,
+            _ if started_at < PARTITION_START + DETECTION_TIME_MAX => self.failed_initially += 1,
             _ => self.failed_later += 1,
         }
     }
@@ -136,7 +137,12 @@ impl fmt::Display for SplitReport {
             "last write wins: {} of {} acknowledged writes to plain strings were discarded, on {} keys that both halves \
              wrote; no increment was lost on {} counters that both incremented, nor any of {} values on {} keys that both wrote \
              with causal contexts",
-            self.discarded, self.written, self.contended, self.counters, self.siblings.1, self.siblings.0
+            self.discarded_writes,
+            self.acknowledged_writes,
+            self.contended_keys,
+            self.contended_counters,
+            self.siblings.1,
+            self.siblings.0
         )?;
         write!(f, "{}", self.run)
     }

@@ -33,7 +33,7 @@ impl Env {
                 let message = Message::decode(&packet.bytes).expect("simulated messages are well-formed");
                 self.trace(format_args!("{from} -> {to}: {message:?}"));
             }
-            Event::Worker { .. } | Event::Node { .. } | Event::Client { .. } => {}
+            Event::Worker { .. } | Event::Node { .. } | Event::ClientStep { .. } => {}
             _ => self.trace(format_args!("{event:?}")),
         }
     }

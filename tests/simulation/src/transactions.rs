@@ -10,7 +10,7 @@ mod program;
 use std::collections::BTreeMap;
 
 use gyre_cluster::coordinator::{ReadMode, Tag};
-use gyre_cluster::level::{Consistency, Quorums};
+use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::message::{Levels, RequestId};
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::rmw::RmwReply;
@@ -23,16 +23,16 @@ use program::{Observations, Program};
 
 use crate::event::Event;
 use crate::node::node_id;
+use crate::operations::OPERATION_TIME_MAX;
 use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, SECOND};
-use crate::traffic::OPERATION_TIME_MAX;
 use crate::world::World;
 
 /// The tag bit that distinguishes this workload's operations from those on the plan's keys.
-const TRANSACTION: u64 = 1 << 60;
+const TRANSACTION_TAG_BIT: u64 = 1 << 60;
 /// A tag encodes a transaction ID, a retry count and, for a read, a key index. This value takes the place of
 /// the key index for a commit or a single-key command.
-const COMMIT: u64 = 0xff;
+const COMMIT_KEY_INDEX: u64 = 0xff;
 /// The transaction ID in the tag of an operation that only releases locks, after the client has given up.
 const NO_TRANSACTION: u64 = 0;
 /// The maximum number of attempts per transaction.
@@ -44,7 +44,7 @@ const LATENCY_MAX: Micros = 1_500 * MS;
 /// The settings of a run with transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TransactionSettings {
-    pub(crate) quorums: Quorums,
+    pub(crate) quorum_mode: QuorumMode,
     /// Whether committed transactions must be serializable. They need not be if both sides of a network
     /// partition keep serving.
     pub(crate) is_serializable: bool,
@@ -55,9 +55,9 @@ pub(crate) struct TransactionSettings {
 
 /// The state of the transaction workload.
 #[derive(Debug, Default)]
-pub(crate) struct Transactions {
-    last: u64,
-    open: BTreeMap<u64, Attempt>,
+pub(crate) struct TransactionWorkload {
+    last_id: u64,
+    in_progress: BTreeMap<u64, Attempt>,
     pub(crate) checker: TransactionChecker,
 }
 
@@ -76,10 +76,10 @@ struct Attempt {
     /// The number of retries so far.
     retries: u64,
     /// Whether the attempt reads at the client's read level, because a local read or a read at ONE was stale.
-    is_fresh: bool,
+    reads_at_quorum: bool,
     started_at: Micros,
     /// When the last commit started.
-    committed_at: Option<Micros>,
+    commit_started_at: Option<Micros>,
     held_locks: Option<RequestId>,
     observed: Observations,
 }
@@ -90,11 +90,11 @@ pub(crate) fn is_transaction_tag(tag: Tag) -> bool {
 }
 
 fn tag_of(id: u64, retries: u64, key_index: u64) -> Tag {
-    Tag(TRANSACTION | id << 16 | retries << 8 | key_index)
+    Tag(TRANSACTION_TAG_BIT | id << 16 | retries << 8 | key_index)
 }
 
 fn id_of(tag: Tag) -> u64 {
-    (tag.0 & !TRANSACTION) >> 16
+    (tag.0 & !TRANSACTION_TAG_BIT) >> 16
 }
 
 /// Runs the read-only `program` on records that were already read, and returns its observations.
@@ -105,13 +105,13 @@ fn observe(program: Program, write_set: &mut WriteSet, now: Micros) -> Observati
 
 impl World {
     /// Submits a client's next transaction or command.
-    pub(crate) fn transact(&mut self, client: usize) {
-        let is_busy = self.transactions.open.values().any(|attempt| attempt.client == client);
+    pub(crate) fn submit_transaction(&mut self, client: usize) {
+        let is_busy = self.transactions.in_progress.values().any(|attempt| attempt.client == client);
         if self.are_clients_stopped || is_busy {
             return;
         }
-        self.transactions.last += 1;
-        let id = self.transactions.last;
+        self.transactions.last_id += 1;
+        let id = self.transactions.last_id;
         let program = Program::pick(&mut self.env.random, self.transactions.checker.jobs());
         let (node, worker) = (self.clients[client].node, self.clients[client].worker);
         let attempt = Attempt {
@@ -123,37 +123,37 @@ impl World {
             pending_reads: 0,
             has_read_failed: false,
             retries: 0,
-            is_fresh: false,
+            reads_at_quorum: false,
             started_at: self.env.queue.now(),
-            committed_at: None,
+            commit_started_at: None,
             held_locks: None,
             observed: Observations::default(),
         };
-        self.transactions.open.insert(id, attempt);
+        self.transactions.in_progress.insert(id, attempt);
         let delay = self.env.random.within(20..300);
-        self.env.queue.after(delay, Event::Invoke { node, tag: tag_of(id, 0, COMMIT) });
+        self.env.queue.after(delay, Event::Invoke { node, tag: tag_of(id, 0, COMMIT_KEY_INDEX) });
     }
 
     /// Starts a transaction or command that has reached its node.
     pub(crate) fn begin_transaction(&mut self, node: usize, tag: Tag) {
         let id = id_of(tag);
-        let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
+        let Some(attempt) = self.transactions.in_progress.get_mut(&id) else { return };
         attempt.started_at = self.env.queue.now();
         self.transactions.checker.begin(id, attempt.program, self.env.queue.now());
         if self.nodes[node].process.is_none() {
             return self.end_transaction(id, TransactionStatus::Rejected);
         }
         if attempt.program.is_transaction() {
-            return self.read_all(id);
+            return self.read_keys(id);
         }
-        attempt.committed_at = Some(self.env.queue.now());
+        attempt.commit_started_at = Some(self.env.queue.now());
         let (worker, program) = (attempt.worker, attempt.program);
         let levels = self.levels();
         if let (Program::ReadLedger { account }, true) = (program, self.reads_wait_for_intents()) {
             self.find_visible_transfers(account);
         }
         self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
-            let name = program::name(program.keys()[0]);
+            let name = program::key_name(program.keys()[0]);
             let (key, value) = (KeyRef::new(0, &name), program::value(id));
             shell.env.receipts.begin(tag, key.hash64(), shell.env.queue.now());
             let mut commands = Vec::new();
@@ -174,15 +174,15 @@ impl World {
         for (id, account) in
             self.transactions.checker.undecided_transfers(account, now.saturating_sub(SECOND))
         {
-            let peek = Program::ReadLedger { account };
-            let name = program::name(peek.keys()[0]);
+            let ledger_read = Program::ReadLedger { account };
+            let name = program::key_name(ledger_read.keys()[0]);
             let key = KeyRef::new(0, &name);
             let replicas =
                 self.ring.replicas(key.slot()).iter().map(|id| &self.nodes[self.env.node_indices[id]]);
             let is_visible = replicas.filter(|node| node.process.is_some()).any(|node| {
                 let mut write_set = WriteSet::default();
                 write_set.read(key, node.stored_record(key));
-                observe(peek, &mut write_set, now).ledger.contains(&id)
+                observe(ledger_read, &mut write_set, now).ledger.contains(&id)
             });
             if is_visible {
                 self.transactions.checker.mark_visible(id, now);
@@ -191,17 +191,17 @@ impl World {
     }
 
     fn levels(&self) -> Levels {
-        let quorums = self.plan.transactions.map_or(Quorums::Strict, |settings| settings.quorums);
-        Levels { read: Consistency::Quorum, write: Consistency::Quorum, quorums }
+        let quorum_mode = self.plan.transactions.map_or(QuorumMode::Strict, |settings| settings.quorum_mode);
+        Levels { read: Consistency::Quorum, write: Consistency::Quorum, quorum_mode }
     }
 
     /// Reads the transaction's keys. The first attempt reads locally or at ONE.
-    fn read_all(&mut self, id: u64) {
+    fn read_keys(&mut self, id: u64) {
         let mut levels = self.levels();
-        let is_local = self.plan.nodes <= self.plan.replication && self.env.random.chance(500);
-        let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
-        let is_fresh = attempt.is_fresh;
-        if !is_fresh {
+        let is_local = self.plan.nodes <= self.plan.replication_factor && self.env.random.chance(500);
+        let Some(attempt) = self.transactions.in_progress.get_mut(&id) else { return };
+        let reads_at_quorum = attempt.reads_at_quorum;
+        if !reads_at_quorum {
             levels.read = Consistency::One;
         }
         let (retries, keys) = (attempt.retries, attempt.program.keys());
@@ -211,9 +211,9 @@ impl World {
         let mut write_set = WriteSet::default();
         self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
             for key in keys {
-                let name = program::name(key);
+                let name = program::key_name(key);
                 let key_ref = KeyRef::new(0, &name);
-                if !is_fresh && is_local {
+                if !reads_at_quorum && is_local {
                     write_set.read(key_ref, shell.store.read(key_ref).unwrap_or_default());
                 } else {
                     let tag = tag_of(id, retries, key as u64);
@@ -221,7 +221,7 @@ impl World {
                 }
             }
         });
-        if !is_fresh && is_local {
+        if !reads_at_quorum && is_local {
             attempt.write_set = write_set;
             attempt.pending_reads = 0;
             self.run_transaction(id);
@@ -231,12 +231,12 @@ impl World {
     /// Runs the transaction on the records that were read, and commits it.
     fn run_transaction(&mut self, id: u64) {
         let levels = self.levels();
-        let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
+        let Some(attempt) = self.transactions.in_progress.get_mut(&id) else { return };
         let mut write_set = std::mem::take(&mut attempt.write_set);
-        let (is_fresh, held_locks) = (attempt.is_fresh, attempt.held_locks.take());
-        attempt.committed_at = Some(self.env.queue.now());
+        let (reads_at_quorum, held_locks) = (attempt.reads_at_quorum, attempt.held_locks.take());
+        attempt.commit_started_at = Some(self.env.queue.now());
         let (node, worker, program) = (attempt.node, attempt.worker, attempt.program);
-        let tag = tag_of(id, attempt.retries, COMMIT);
+        let tag = tag_of(id, attempt.retries, COMMIT_KEY_INDEX);
         let Some(process) = &self.nodes[node].process else { return };
         if !process.hlc.is_trusted() {
             // The node's clock is not yet trusted, so it cannot assign versions.
@@ -261,10 +261,10 @@ impl World {
                 .filter(|part| !part.rows.is_absent())
                 .map(|part| (part.key().hash64(), part.rows.newest_version()));
             shell.env.receipts.begin_transaction(tag, rows.collect());
-            core.commit(shell, now, tag, parts, levels, is_fresh, held_locks);
+            core.commit(shell, now, tag, parts, levels, reads_at_quorum, held_locks);
             observed
         });
-        if let (Some(attempt), Some(observed)) = (self.transactions.open.get_mut(&id), observed) {
+        if let (Some(attempt), Some(observed)) = (self.transactions.in_progress.get_mut(&id), observed) {
             attempt.observed = observed;
         }
     }
@@ -276,15 +276,17 @@ impl World {
         if id == NO_TRANSACTION {
             return;
         }
-        let Some(attempt) = self.transactions.open.get_mut(&id).filter(|attempt| attempt.retries == retries)
+        let Some(attempt) =
+            self.transactions.in_progress.get_mut(&id).filter(|attempt| attempt.retries == retries)
         else {
-            return self.violated(Err(format!("transaction {id} ended a second time, with {outcome:?}")));
+            return self
+                .record_if_violation(Err(format!("transaction {id} ended a second time, with {outcome:?}")));
         };
-        if key_index != COMMIT {
+        if key_index != COMMIT_KEY_INDEX {
             attempt.pending_reads -= 1;
             match outcome {
                 Outcome::Record(record) => {
-                    attempt.write_set.read(KeyRef::new(0, &program::name(key_index as usize)), record);
+                    attempt.write_set.read(KeyRef::new(0, &program::key_name(key_index as usize)), record);
                 }
                 _ => attempt.has_read_failed = true,
             }
@@ -295,23 +297,23 @@ impl World {
             }
             return;
         }
-        let (node, started_at) = (attempt.node, attempt.committed_at.unwrap_or_default());
+        let (node, started_at) = (attempt.node, attempt.commit_started_at.unwrap_or_default());
         let elapsed = self.env.queue.now() - started_at;
         if elapsed > 2 * OPERATION_TIME_MAX && self.resumed_at[node] < started_at {
             let message = format!("transaction {id} took {} ms: {:?}", elapsed / MS, attempt.program);
-            return self.violated(Err(message));
+            return self.record_if_violation(Err(message));
         }
-        let end = match outcome {
+        let status = match outcome {
             Outcome::Stale { retry_id: held_locks, is_behind } if retries + 1 < ATTEMPTS_MAX => {
                 attempt.retries += 1;
-                attempt.is_fresh = is_behind;
+                attempt.reads_at_quorum = is_behind;
                 attempt.held_locks = Some(held_locks);
                 self.report.transaction_retries += 1;
-                return self.read_all(id);
+                return self.read_keys(id);
             }
             Outcome::Stale { retry_id: held_locks, .. } => {
                 let (worker, levels) = (attempt.worker, self.levels());
-                let tag = tag_of(NO_TRANSACTION, 0, COMMIT);
+                let tag = tag_of(NO_TRANSACTION, 0, COMMIT_KEY_INDEX);
                 self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
                     core.commit(shell, now, tag, Vec::new(), levels, false, Some(held_locks));
                 });
@@ -324,7 +326,7 @@ impl World {
             Outcome::Committed => TransactionStatus::Done(None),
             Outcome::Modified(reply) => {
                 if let (Program::Increment, RmwReply::Integer(number)) = (attempt.program, reply) {
-                    attempt.observed.number = Some(number);
+                    attempt.observed.sequence_value = Some(number);
                 }
                 TransactionStatus::Done(None)
             }
@@ -339,10 +341,12 @@ impl World {
             ) => TransactionStatus::Rejected,
             Outcome::Failed(_) => TransactionStatus::InDoubt,
             other => {
-                return self.violated(Err(format!("transaction {id} has the unexpected outcome {other:?}")));
+                return self.record_if_violation(Err(format!(
+                    "transaction {id} has the unexpected outcome {other:?}"
+                )));
             }
         };
-        self.end_transaction(id, end);
+        self.end_transaction(id, status);
     }
 
     /// Whether plain reads always wait for the intents of prepared transactions. A sloppy read ignores an
@@ -354,12 +358,12 @@ impl World {
     /// Checks `record`, which the plain read of attempt `id` has returned.
     fn check_plain_read(&mut self, id: u64, record: Record) {
         let (now, is_checked) = (self.env.queue.now(), self.reads_wait_for_intents());
-        let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
+        let Some(attempt) = self.transactions.in_progress.get_mut(&id) else { return };
         let mut write_set = WriteSet::default();
-        write_set.read(KeyRef::new(0, &program::name(attempt.program.keys()[0])), record);
+        write_set.read(KeyRef::new(0, &program::key_name(attempt.program.keys()[0])), record);
         attempt.observed = observe(attempt.program, &mut write_set, now);
         let (Program::ReadLedger { account }, true) = (attempt.program, is_checked) else {
-            attempt.observed.number = attempt.observed.number.filter(|_| is_checked);
+            attempt.observed.sequence_value = attempt.observed.sequence_value.filter(|_| is_checked);
             return;
         };
         let verdict = self.transactions.checker.check_ledger_read(
@@ -367,13 +371,13 @@ impl World {
             &attempt.observed.ledger,
             (attempt.started_at, now),
         );
-        self.violated(verdict);
+        self.record_if_violation(verdict);
     }
 
-    fn end_transaction(&mut self, id: u64, end: TransactionStatus) {
-        let Some(attempt) = self.transactions.open.remove(&id) else { return };
+    fn end_transaction(&mut self, id: u64, status: TransactionStatus) {
+        let Some(attempt) = self.transactions.in_progress.remove(&id) else { return };
         let now = self.env.queue.now();
-        let outcome_index = match end {
+        let outcome_index = match status {
             TransactionStatus::Done(_) => 0,
             TransactionStatus::Rejected => 1,
             TransactionStatus::InDoubt => 2,
@@ -386,38 +390,38 @@ impl World {
         let was_running =
             self.resumed_at[attempt.node] < attempt.started_at && !self.nodes[attempt.node].is_paused;
         if has_latency_bound && was_running && elapsed > LATENCY_MAX {
-            self.violated(Err(format!(
+            self.record_if_violation(Err(format!(
                 "transaction {id} took {} ms with one node down: {attempt:?}",
                 elapsed / MS
             )));
         }
         let is_serializable = self.plan.transactions.is_some_and(|settings| settings.is_serializable);
-        let since = attempt.committed_at.unwrap_or(now);
+        let since = attempt.commit_started_at.unwrap_or(now);
         let Attempt { client, program, observed, .. } = attempt;
-        let verdict = self.transactions.checker.end(id, end, (since, now), &observed, is_serializable);
+        let verdict = self.transactions.checker.end(id, status, (since, now), &observed, is_serializable);
         let verdict = verdict
             .map_err(|message| format!("{message}\ntransaction {id} of node {}: {program:?}", attempt.node));
-        self.violated(verdict);
-        let has_failed = !matches!(end, TransactionStatus::Done(_));
-        let is_late = self.recovered_at.is_some_and(|at| since >= at);
-        if has_failed && is_late && is_serializable && attempt.retries + 1 < ATTEMPTS_MAX {
-            self.violated(Err(format!(
-                "transaction {id} failed after the cluster had recovered: {program:?} {end:?}"
+        self.record_if_violation(verdict);
+        let has_failed = !matches!(status, TransactionStatus::Done(_));
+        let is_after_recovery = self.recovered_at.is_some_and(|at| since >= at);
+        if has_failed && is_after_recovery && is_serializable && attempt.retries + 1 < ATTEMPTS_MAX {
+            self.record_if_violation(Err(format!(
+                "transaction {id} failed after the cluster had recovered: {program:?} {status:?}"
             )));
         }
         if has_failed && self.env.random.chance(700) || self.env.random.chance(100) {
             self.clients[client].reconnect(&mut self.env.random, self.plan.nodes);
         }
         let delay = self.env.random.below(self.plan.think_time) + MS;
-        self.env.queue.after(delay, Event::Client { client });
+        self.env.queue.after(delay, Event::ClientStep { client });
     }
 
     /// Ends the transactions of a stopped node. Those that were committing are in doubt.
-    pub(crate) fn transactions_lost(&mut self, node: usize) {
+    pub(crate) fn end_transactions_on_node(&mut self, node: usize) {
         let on_node = |(id, attempt): (&u64, &Attempt)| (attempt.node == node).then_some(*id);
-        let lost: Vec<u64> = self.transactions.open.iter().filter_map(on_node).collect();
+        let lost: Vec<u64> = self.transactions.in_progress.iter().filter_map(on_node).collect();
         for id in lost {
-            let is_committing = self.transactions.open[&id].committed_at.is_some();
+            let is_committing = self.transactions.in_progress[&id].commit_started_at.is_some();
             self.end_transaction(
                 id,
                 if is_committing { TransactionStatus::InDoubt } else { TransactionStatus::Rejected },
@@ -427,32 +431,34 @@ impl World {
 
     /// Adds the run's parameters to a failure message.
     pub(crate) fn describe_transaction_failure(&self, message: &str) -> String {
-        let RunPlan { nodes, replication, faults, transactions, has_ring_changes, fsync, .. } = &self.plan;
+        let RunPlan { nodes, replication_factor, faults, transactions, has_ring_changes, fsync, .. } =
+            &self.plan;
         let now = self.env.queue.now() as f64 / SECOND as f64;
         format!(
-            "at {now:.6} s: {message}\n{nodes} nodes, RF {replication}, {transactions:?}, {fsync:?}, \
+            "at {now:.6} s: {message}\n{nodes} nodes, RF {replication_factor}, {transactions:?}, {fsync:?}, \
              ring changes {has_ring_changes}, faults {faults:?}"
         )
     }
 
     /// Checks the final state of the transaction workload.
     pub(crate) fn check_transactions(&mut self) -> Result<(), String> {
-        if let Some((id, attempt)) = self.transactions.open.first_key_value() {
+        if let Some((id, attempt)) = self.transactions.in_progress.first_key_value() {
             return Err(format!("transaction {id} never ended: {attempt:?}"));
         }
         let is_serializable = self.plan.transactions.is_some_and(|settings| settings.is_serializable);
         let now = self.env.queue.now();
         let mut write_set = WriteSet::default();
-        for key in 0..program::KEYS {
-            let name = program::name(key);
+        for key in 0..program::KEY_COUNT {
+            let name = program::key_name(key);
             let key_ref = KeyRef::new(0, &name);
-            let owners = self.ring.replicas(key_ref.slot()).iter().map(|id| self.env.node_indices[id]);
+            let replicas = self.ring.replicas(key_ref.slot()).iter().map(|id| self.env.node_indices[id]);
             let records: Vec<_> =
-                owners.map(|node| (node, self.nodes[node].stored_record(key_ref))).collect();
-            let normalized = |at: usize| crate::checkers::convergence::normalize(&records[at].1, key_ref);
-            if let Some(at) = (1..records.len()).find(|&at| normalized(at) != normalized(0)) {
+                replicas.map(|node| (node, self.nodes[node].stored_record(key_ref))).collect();
+            let normalized =
+                |index: usize| crate::checkers::convergence::normalize(&records[index].1, key_ref);
+            if let Some(index) = (1..records.len()).find(|&index| normalized(index) != normalized(0)) {
                 let name = String::from_utf8_lossy(&name).into_owned();
-                return Err(format!("the replicas of {name} differ: {:?}, {:?}", records[0], records[at]));
+                return Err(format!("the replicas of {name} differ: {:?}, {:?}", records[0], records[index]));
             }
             write_set.read(key_ref, records[0].1.clone());
         }
@@ -467,8 +473,8 @@ impl World {
         if !is_serializable {
             return Ok(());
         }
-        let number = observe(Program::ReadSequence, &mut write_set, now).number.unwrap_or_default();
+        let number = observe(Program::ReadSequence, &mut write_set, now).sequence_value.unwrap_or_default();
         self.transactions.checker.check_final_sequence_value(number, now)?;
-        self.transactions.checker.check_order()
+        self.transactions.checker.check_lost_updates()
     }
 }

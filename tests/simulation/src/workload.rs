@@ -1,7 +1,7 @@
 //! The client workload: for each key kind, the commands that its checker supports, at mixed consistency
 //! levels.
 
-use gyre_cluster::level::{Consistency, Quorums};
+use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::message::Levels;
 
 use crate::history::{Action, KeyKind};
@@ -22,7 +22,7 @@ pub(crate) struct PlannedOperation {
 }
 
 /// A client's next step: usually one operation, and sometimes several at once, like MGET and MSET.
-pub(crate) fn step(random: &mut Random, plan: &RunPlan) -> Vec<PlannedOperation> {
+pub(crate) fn next_step(random: &mut Random, plan: &RunPlan) -> Vec<PlannedOperation> {
     let count = if random.chance(120) { random.within(2..5) } else { 1 };
     (0..count).map(|_| plan_operation(random, plan)).collect()
 }
@@ -37,7 +37,7 @@ fn plan_operation(random: &mut Random, plan: &RunPlan) -> PlannedOperation {
     let mut levels = levels(random, plan.keys[key].kind, action, plan);
     if !action.is_read() && is_sequence(key, plan) {
         let (read, write) = (levels.read.max(QUORUM), levels.write.max(QUORUM));
-        levels = Levels { read, write, quorums: Quorums::Strict };
+        levels = Levels { read, write, quorum_mode: QuorumMode::Strict };
     }
     PlannedOperation { key, action, levels }
 }
@@ -60,7 +60,7 @@ fn action(random: &mut Random, kind: KeyKind) -> Action {
         (KeyKind::Expiring, 80..90) => Action::GetExpire { ttl_ms: ttl_ms(random).filter(|_| delta > 3) },
         (KeyKind::Expiring, _) => Action::Delete,
         (KeyKind::Counter, 0..40) => Action::Get,
-        (KeyKind::Counter, _) => Action::Add { delta },
+        (KeyKind::Counter, _) => Action::Increment { delta },
         (KeyKind::Log, 0..50) => Action::Get,
         (KeyKind::Log, _) => Action::Append,
         (KeyKind::Lock, 0..30) => Action::Get,
@@ -74,8 +74,8 @@ fn action(random: &mut Random, kind: KeyKind) -> Action {
         // The client generates the writes that follow a VC.GET.
         (KeyKind::Siblings, 0..55) => Action::GetSiblings,
         (KeyKind::Siblings, 55..60) => Action::Get,
-        (KeyKind::Siblings, 60..70) => Action::SetSibling { from: None, ttl_ms: ttl_ms(random) },
-        (KeyKind::Siblings, _) => Action::SetSibling { from: None, ttl_ms: None },
+        (KeyKind::Siblings, 60..70) => Action::SetSibling { context_from: None, ttl_ms: ttl_ms(random) },
+        (KeyKind::Siblings, _) => Action::SetSibling { context_from: None, ttl_ms: None },
         (KeyKind::Set, 0..40) => Action::Get,
         (KeyKind::Set, _) => Action::AddMember,
         (KeyKind::Queue, 0..20) => Action::Get,
@@ -83,11 +83,11 @@ fn action(random: &mut Random, kind: KeyKind) -> Action {
         (KeyKind::Queue, _) => Action::Pop { is_left: delta != 1 },
         (KeyKind::Mixed, 0..15) => Action::Get,
         (KeyKind::Mixed, 15..22) => Action::GetSiblings,
-        (KeyKind::Mixed, 22..28) => Action::SetSibling { from: None, ttl_ms: ttl_ms(random) },
+        (KeyKind::Mixed, 22..28) => Action::SetSibling { context_from: None, ttl_ms: ttl_ms(random) },
         (KeyKind::Mixed, 28..35) => Action::Set { ttl_ms: None },
         (KeyKind::Mixed, 35..45) => Action::Set { ttl_ms: ttl_ms(random) },
         (KeyKind::Mixed, 45..55) => Action::Delete,
-        (KeyKind::Mixed, 55..70) => Action::Add { delta },
+        (KeyKind::Mixed, 55..70) => Action::Increment { delta },
         (KeyKind::Mixed, 70..80) => Action::Append,
         (KeyKind::Mixed, 80..87) => Action::Acquire,
         (KeyKind::Mixed, 87..94) => Action::GetDelete,
@@ -100,12 +100,15 @@ fn action(random: &mut Random, kind: KeyKind) -> Action {
 fn levels(random: &mut Random, kind: KeyKind, action: Action, plan: &RunPlan) -> Levels {
     let choices: &[Consistency] =
         if plan.is_quorum_only { &[QUORUM] } else { &[ONE, QUORUM, QUORUM, QUORUM, ALL] };
-    let one = |random: &mut Random| random.pick(choices);
-    let quorums = if random.chance(plan.sloppy_per_mille) { Quorums::Sloppy } else { Quorums::Strict };
+    let pick_level = |random: &mut Random| random.pick(choices);
+    let quorum_mode =
+        if random.chance(plan.sloppy_per_mille) { QuorumMode::Sloppy } else { QuorumMode::Strict };
     match kind {
-        KeyKind::String => Levels { read: QUORUM, write: QUORUM, quorums: Quorums::Strict },
-        KeyKind::Log | KeyKind::Lock if !action.is_read() => Levels { read: QUORUM, write: QUORUM, quorums },
-        _ => Levels { read: one(random), write: one(random), quorums },
+        KeyKind::String => Levels { read: QUORUM, write: QUORUM, quorum_mode: QuorumMode::Strict },
+        KeyKind::Log | KeyKind::Lock if !action.is_read() => {
+            Levels { read: QUORUM, write: QUORUM, quorum_mode }
+        }
+        _ => Levels { read: pick_level(random), write: pick_level(random), quorum_mode },
     }
 }
 

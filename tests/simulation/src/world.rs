@@ -19,14 +19,14 @@ use crate::fault::FaultEvent;
 use crate::flush::KnownVersions;
 use crate::freeze::Freeze;
 use crate::history::{History, OperationStatus};
-use crate::membership::topology;
+use crate::membership::initial_topology;
 use crate::mutation::Mutation;
 use crate::network::{LinkIndex, Network, Packet};
 use crate::node::{Node, node_id};
 use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, SECOND};
 use crate::report::SimulationReport;
-use crate::transactions::{Transactions, is_transaction_tag};
+use crate::transactions::{TransactionWorkload, is_transaction_tag};
 
 /// The number of vnodes per node. It is low, so that small clusters differ from seed to seed.
 const VNODES: u32 = 8;
@@ -51,7 +51,7 @@ pub(crate) struct World {
     /// Outcomes of the simulation's own operations.
     pub(crate) internal_outcomes: BTreeMap<u64, Outcome>,
     /// Whether fault injection has stopped.
-    pub(crate) is_healing: bool,
+    pub(crate) are_faults_stopped: bool,
     /// Whether clients have stopped starting new operations.
     pub(crate) are_clients_stopped: bool,
     /// The time from which every operation must succeed.
@@ -63,19 +63,19 @@ pub(crate) struct World {
     /// The causal contexts that VC.GET returned, by operation.
     pub(crate) contexts: BTreeMap<u64, Vec<u8>>,
     /// Nodes whose disk has failed to sync, so that a restart may lose rows.
-    pub(crate) unsafe_disks: BTreeSet<usize>,
+    pub(crate) nodes_with_failed_sync: BTreeSet<usize>,
     /// The client-side cache entries.
     pub(crate) cache_entries: CacheEntries,
     /// Nodes that have lost their disk.
     pub(crate) disks_lost: BTreeSet<usize>,
     /// The versions known to be written when each flush started, by the flush's tag.
-    pub(crate) flushes: BTreeMap<u64, KnownVersions>,
+    pub(crate) pending_flushes: BTreeMap<u64, KnownVersions>,
     /// When each node's clock was last corrected.
     pub(crate) clock_reset_at: Vec<Option<Micros>>,
     /// When each node last lost rows.
     pub(crate) rows_lost_at: Vec<Option<Micros>>,
     /// The start and end of each node's last outage.
-    pub(crate) absences: Vec<Option<(Micros, Option<Micros>)>>,
+    pub(crate) outages: Vec<Option<(Micros, Option<Micros>)>>,
     /// When each node last synced.
     pub(crate) synced_at: Vec<Micros>,
     /// When each node last resumed after a pause.
@@ -85,12 +85,12 @@ pub(crate) struct World {
     /// The number of two-node crashes in the `--crash` scenario.
     pub(crate) crashes: u64,
     /// The state of the transaction workload.
-    pub(crate) transactions: Transactions,
+    pub(crate) transactions: TransactionWorkload,
 }
 
 impl World {
     pub(crate) fn new(plan: RunPlan) -> World {
-        let topology = topology(&plan, VNODES);
+        let topology = initial_topology(&plan, VNODES);
         let mut env = Env::new(&plan, topology);
         let ring = Arc::clone(&env.rings.current);
         let checkers = Checkers::new(&plan, &ring, &env);
@@ -107,44 +107,44 @@ impl World {
             violation: None,
             last_checked_key: 0,
             internal_outcomes: BTreeMap::new(),
-            is_healing: false,
+            are_faults_stopped: false,
             are_clients_stopped: false,
             recovered_at: None,
             event_rate_window: (0, 0),
             faults_injected: 0,
             contexts: BTreeMap::new(),
-            unsafe_disks: BTreeSet::new(),
+            nodes_with_failed_sync: BTreeSet::new(),
             cache_entries: CacheEntries::new(),
             disks_lost: BTreeSet::new(),
-            flushes: BTreeMap::new(),
+            pending_flushes: BTreeMap::new(),
             clock_reset_at: vec![None; plan.nodes],
             rows_lost_at: vec![None; plan.nodes],
-            absences: vec![None; plan.nodes],
+            outages: vec![None; plan.nodes],
             synced_at: vec![0; plan.nodes],
             resumed_at: vec![0; plan.nodes],
             freezes: Vec::new(),
             crashes: 0,
-            transactions: Transactions::default(),
+            transactions: TransactionWorkload::default(),
             plan,
         };
-        world.begin();
+        world.initialize();
         world
     }
 
-    fn begin(&mut self) {
+    fn initialize(&mut self) {
         for index in 0..self.plan.nodes {
             let skew = self.env.random.below(2 * self.plan.skew + 1) as i64 - self.plan.skew as i64;
             self.nodes[index].clock.jump(0, skew);
-            self.nodes[index].disk.set_cold(self.plan.is_cold);
+            self.nodes[index].disk.set_cold(self.plan.has_cold_disk);
             let is_started = self.nodes[index].start(&mut self.env);
             assert!(is_started, "a node must start on an empty disk");
         }
         for client in 0..self.clients.len() {
             let delay = self.env.random.within(500 * MS..2 * SECOND);
-            self.env.queue.after(delay, Event::Client { client });
+            self.env.queue.after(delay, Event::ClientStep { client });
         }
-        if let Some((at, duration)) = self.plan.split {
-            self.env.queue.after(at, Event::Fault(FaultEvent::Split(duration)));
+        if let Some((at, duration)) = self.plan.half_partition {
+            self.env.queue.after(at, Event::Fault(FaultEvent::PartitionInHalf(duration)));
         }
         if !self.plan.outage_durations.is_empty() {
             let delay = self.env.random.within(0..self.plan.grace.unwrap_or(1).max(1));
@@ -174,13 +174,13 @@ impl World {
             if self.env.link_stalls > 0 {
                 self.checkers.record_unresponsive_peer();
             }
-            self.deliver();
+            self.deliver_outcomes();
             self.deliver_invalidations()?;
             if self.env.has_conflicting_plans {
                 return Err("two different ring plans were decided for one epoch".into());
             }
-            let violation = self.violation.take().or_else(|| self.env.journal.violation());
-            if let Some(message) = violation.or_else(|| self.env.receipts.violation()) {
+            let violation = self.violation.take().or_else(|| self.env.journal.take_violation());
+            if let Some(message) = violation.or_else(|| self.env.receipts.take_violation()) {
                 return Err(message);
             }
         }
@@ -201,7 +201,7 @@ impl World {
     }
 
     /// Records a violation, if `verdict` is one.
-    pub(crate) fn violated(&mut self, verdict: Result<(), String>) {
+    pub(crate) fn record_if_violation(&mut self, verdict: Result<(), String>) {
         if let Err(message) = verdict {
             self.violation.get_or_insert(message);
         }
@@ -214,37 +214,37 @@ impl World {
             self.nodes[node].backlog.push(event);
             return;
         }
-        event.fold_into(&mut self.env.queue);
+        event.add_to_trace_hash(&mut self.env.queue);
         self.env.trace_event(&event);
         match event {
-            Event::Packet(packet) => self.packet(packet),
+            Event::Packet(packet) => self.handle_packet(packet),
             Event::LinkTimeout { link, connection } => {
                 if self.env.network.is_stalled(link, connection) {
-                    self.link_down(link, connection);
+                    self.handle_link_down(link, connection);
                 }
             }
-            Event::LinkBroken { link, connection } => self.link_down(link, connection),
+            Event::LinkBroken { link, connection } => self.handle_link_down(link, connection),
             Event::Dial { link } => self.dial(link),
-            Event::Worker { at, boot, payload } => {
-                if self.nodes[at.node].boot == boot {
+            Event::Worker { at, generation, payload } => {
+                if self.nodes[at.node].generation == generation {
                     self.nodes[at.node].handle_worker_event(&mut self.env, at.worker, payload);
                     self.check_disk(at.node);
                 }
             }
-            Event::Node { node, boot, payload } => {
-                if self.nodes[node].boot == boot {
+            Event::Node { node, generation, payload } => {
+                if self.nodes[node].generation == generation {
                     self.handle_node_event(node, payload);
                 }
             }
             Event::Invoke { node, tag } => self.invoke(node, tag),
-            Event::Client { client } => self.client(client),
+            Event::ClientStep { client } => self.run_client_step(client),
             Event::ClientTimeout { tag } => self.handle_client_timeout(tag),
-            Event::Fault(fault) => self.fault(fault),
+            Event::Fault(fault) => self.handle_fault_event(fault),
             Event::Flush => self.start_flush(),
         }
     }
 
-    fn packet(&mut self, packet: Packet) {
+    fn handle_packet(&mut self, packet: Packet) {
         let Env { queue, random, network, .. } = &mut self.env;
         let Some(packet) = network.try_deliver(queue, random, packet) else { return };
         let receiver = packet.receiver(self.plan.nodes);
@@ -259,7 +259,7 @@ impl World {
         }
     }
 
-    fn link_down(&mut self, link: LinkIndex, connection: u32) {
+    fn handle_link_down(&mut self, link: LinkIndex, connection: u32) {
         let Env { queue, random, network, .. } = &mut self.env;
         if !network.disconnect(queue, random, link, connection) {
             return;
@@ -268,14 +268,15 @@ impl World {
         self.nodes[owner.node].step(&mut self.env, owner.worker, |core, shell, now| {
             core.peer_down(shell, now, node_id(peer));
         });
-        self.nodes[owner.node].linked(&mut self.env, owner.worker, peer, false);
-        self.link_ended(link, connection);
+        self.nodes[owner.node].handle_link_change(&mut self.env, owner.worker, peer, false);
+        self.notify_link_closed(link, connection);
     }
 
     /// Notifies the serving side of a link that it has closed.
-    fn link_ended(&mut self, link: LinkIndex, connection: u32) {
-        let (peer, worker) = (link.peer(self.plan.nodes), Network::server(link, connection, self.plan.nodes));
-        let id = Network::id(link, connection);
+    fn notify_link_closed(&mut self, link: LinkIndex, connection: u32) {
+        let (peer, worker) =
+            (link.peer(self.plan.nodes), Network::serving_worker(link, connection, self.plan.nodes));
+        let id = Network::link_id_of(link, connection);
         self.nodes[peer].step(&mut self.env, worker, |core, _, _| core.link_closed(id));
     }
 
@@ -284,20 +285,20 @@ impl World {
         if self.nodes[owner.node].process.is_none() || self.env.network.is_open(link) {
             return;
         }
-        let is_reached = self.nodes[peer].is_running()
+        let is_reachable = self.nodes[peer].is_running()
             && !self.env.network.is_blocked(owner.node, peer)
             && !self.env.network.is_blocked(peer, owner.node);
-        if !is_reached || self.rejects_connection(owner.node, peer) || !self.env.network.connect(link) {
+        if !is_reachable || self.rejects_connection(owner.node, peer) || !self.env.network.connect(link) {
             let Env { queue, random, network, .. } = &mut self.env;
             return network.redial(queue, random, link);
         }
-        self.note_absence(owner.node, false);
-        self.note_absence(peer, false);
+        self.record_outage(owner.node, false);
+        self.record_outage(peer, false);
         self.nodes[owner.node].step(&mut self.env, owner.worker, |core, shell, now| {
             shell.send(node_id(peer), &Message::Ping { nonce: now.mono.0 });
             core.peer_up(shell, node_id(peer));
         });
-        self.nodes[owner.node].linked(&mut self.env, owner.worker, peer, true);
+        self.nodes[owner.node].handle_link_change(&mut self.env, owner.worker, peer, true);
         if owner.worker == CONTROL_WORKER {
             self.send_topology(owner.node, peer);
         }
@@ -315,24 +316,24 @@ impl World {
     /// Runs store maintenance, and schedules the operator's repair of a newly failed disk.
     fn check_disk(&mut self, node: usize) {
         self.nodes[node].maintain_store(&mut self.env);
-        let is_new = self.nodes[node].is_poisoned()
+        let is_new_failure = self.nodes[node].is_poisoned()
             && !std::mem::replace(&mut self.nodes[node].is_failure_detected, true);
-        if is_new {
-            self.report.poisoned += 1;
+        if is_new_failure {
+            self.report.stores_failed += 1;
             let delay = self.env.random.within(SECOND..10 * SECOND);
             self.env.queue.after(delay, Event::Fault(FaultEvent::RepairDisk(node)));
         }
     }
 
     /// Crashes a process. Its peers detect the crash within the given time.
-    pub(crate) fn stop(&mut self, node: usize, detection_time_max: Micros) {
+    pub(crate) fn stop_node(&mut self, node: usize, detection_time_max: Micros) {
         if self.nodes[node].process.is_none() {
             return;
         }
         self.report.crashes += 1;
-        self.cache_entries.retain(|(at, _), _| *at != node);
-        self.note_absence(node, true);
-        self.transactions_lost(node);
+        self.cache_entries.retain(|(entry_node, _), _| *entry_node != node);
+        self.record_outage(node, true);
+        self.end_transactions_on_node(node);
         if self.env.mutation == Some(Mutation::DirtyMarkLost) {
             self.nodes[node].disk.lose_dirty_marks();
         }
@@ -345,43 +346,43 @@ impl World {
             }
         }
         for (link, connection) in self.env.network.links_of(node) {
-            self.link_ended(link, connection);
+            self.notify_link_closed(link, connection);
         }
         let Env { queue, random, network, .. } = &mut self.env;
         network.node_stopped(queue, random, node, detection_time_max);
-        self.env.journal.stopped(node);
-        self.env.handoff.stopped(node, self.env.queue.now());
-        let is_running_here = |operation: &&crate::history::Operation| {
+        self.env.journal.record_stop(node);
+        self.env.handoff.record_stop(node, self.env.queue.now());
+        let is_running_on_node = |operation: &&crate::history::Operation| {
             operation.node == node
-                && operation.end == OperationStatus::Pending
+                && operation.status == OperationStatus::Pending
                 && operation.started_at.is_some()
         };
         let tags: Vec<Tag> =
-            self.history.pending().filter(is_running_here).map(|operation| operation.tag).collect();
+            self.history.pending().filter(is_running_on_node).map(|operation| operation.tag).collect();
         tags.into_iter().for_each(|tag| self.end_as_lost(tag));
     }
 
     /// Discards unsynced data on the machine of a stopped node.
-    pub(crate) fn lose_rows(&mut self, node: usize) {
+    pub(crate) fn lose_unsynced_data(&mut self, node: usize) {
         let unsynced = self.nodes[node].disk.unsynced_batches();
         let surviving = self.env.random.index(unsynced + 1);
         self.nodes[node].disk.crash(surviving);
         self.report.batches_lost += (unsynced - surviving) as u64;
         self.rows_lost_at[node] = Some(self.env.queue.now());
-        self.env.journal.clock_lost(node);
+        self.env.journal.record_clock_mark_loss(node);
         if unsynced != surviving {
             self.handle_data_loss(node, DataLoss::Power);
         }
     }
 
     /// Replaces the disk of a stopped node with an empty one.
-    pub(crate) fn lose_all_rows(&mut self, node: usize) {
-        self.nodes[node].lose_disk(self.plan.is_cold);
-        self.unsafe_disks.remove(&node);
+    pub(crate) fn replace_disk(&mut self, node: usize) {
+        self.nodes[node].lose_disk(self.plan.has_cold_disk);
+        self.nodes_with_failed_sync.remove(&node);
         self.disks_lost.insert(node);
         self.report.disks_lost += 1;
         self.rows_lost_at[node] = Some(self.env.queue.now());
-        self.env.journal.clock_lost(node);
+        self.env.journal.record_clock_mark_loss(node);
         self.handle_data_loss(node, DataLoss::Disk);
     }
 
@@ -390,7 +391,7 @@ impl World {
         self.env.handoff.hints_lost(self.env.queue.now());
         if loss == DataLoss::Disk {
             // The node has also lost its part of any flush in progress.
-            self.flushes.values_mut().for_each(Vec::clear);
+            self.pending_flushes.values_mut().for_each(Vec::clear);
         }
         let records_by_node: Vec<Vec<Record>> =
             self.nodes.iter().map(|node| self.all_records(node)).collect();
@@ -403,12 +404,18 @@ impl World {
             let records: Vec<Record> =
                 replicas.iter().map(|&replica| records_by_node[replica][key].clone()).collect();
             let node_records: Vec<&Record> = records_by_node.iter().map(|records| &records[key]).collect();
-            let verdict =
-                self.checkers.rows_lost(key, &records, &node_records, loss, self.plan.fsync, &self.env);
+            let verdict = self.checkers.handle_data_loss(
+                key,
+                &records,
+                &node_records,
+                loss,
+                self.plan.fsync,
+                &self.env,
+            );
             if verdict.is_err() {
                 self.last_checked_key = key;
             }
-            self.violated(verdict);
+            self.record_if_violation(verdict);
         }
         let checkers = &self.checkers;
         self.history.taint(|operation| checkers.key(operation.key).replicas.contains(&node));

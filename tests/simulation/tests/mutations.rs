@@ -7,7 +7,7 @@ const THREADS: usize = 2;
 
 /// Each bug, with the number of seeds within which it must be caught. `docs/simulation.md` lists the actual
 /// numbers.
-const BOUNDS: [(Mutation, u64); 43] = [
+const SEED_LIMITS: [(Mutation, u64); 43] = [
     (Mutation::AckBeforeApply, 20),
     (Mutation::NoReadRepair, 30),
     (Mutation::ArrivalOrder, 10),
@@ -68,7 +68,11 @@ fn is_slow(mutation: Mutation) -> bool {
 
 #[test]
 fn planted_bugs_are_caught_within_their_seed_limits() {
-    assert_eq!(BOUNDS.map(|(mutation, _)| mutation), Mutation::ALL, "SEED_LIMITS must list every mutation");
+    assert_eq!(
+        SEED_LIMITS.map(|(mutation, _)| mutation),
+        Mutation::ALL,
+        "SEED_LIMITS must list every mutation"
+    );
     assert_caught(|mutation| !is_slow(mutation));
 }
 
@@ -86,7 +90,7 @@ fn slow_planted_bugs_are_caught() {
 }
 
 fn assert_caught(is_chosen: impl Fn(Mutation) -> bool) {
-    for (mutation, bound) in BOUNDS.into_iter().filter(|&(mutation, _)| is_chosen(mutation)) {
+    for (mutation, seed_limit) in SEED_LIMITS.into_iter().filter(|&(mutation, _)| is_chosen(mutation)) {
         let has_tombstone_gc = mutation.needs_tombstone_gc();
         let has_ring_changes = mutation.needs_ring_changes();
         let has_client_caching = mutation.needs_client_caching();
@@ -103,8 +107,8 @@ fn assert_caught(is_chosen: impl Fn(Mutation) -> bool) {
             has_transactions,
             ..mutation_only
         };
-        let Err(SeedFailure { seed, message }) = run_seeds(0..bound, options, THREADS, |_, _| ()) else {
-            panic!("{} was not caught within {bound} seeds", mutation.name());
+        let Err(SeedFailure { seed, message }) = run_seeds(0..seed_limit, options, THREADS, |_, _| ()) else {
+            panic!("{} was not caught within {seed_limit} seeds", mutation.name());
         };
         let first_line = message.lines().next().unwrap_or_default();
         println!("{}: {} seeds: {first_line}", mutation.name(), seed + 1);

@@ -11,7 +11,10 @@ use gyre_simulation::{
 const THREADS: usize = 2;
 
 /// Unwraps a result. On failure, prints the command that replays the seed.
-fn expect(result: Result<SimulationReport, SeedFailure>, options: SimulationOptions) -> SimulationReport {
+fn expect_pass(
+    result: Result<SimulationReport, SeedFailure>,
+    options: SimulationOptions,
+) -> SimulationReport {
     result.unwrap_or_else(|SeedFailure { seed, message }| {
         panic!("seed {seed} failed: {message}\nto reproduce: {}", replay_command(seed, options))
     })
@@ -20,31 +23,35 @@ fn expect(result: Result<SimulationReport, SeedFailure>, options: SimulationOpti
 #[test]
 fn two_hundred_seeds_pass() {
     let options = SimulationOptions::default();
-    let report = expect(run_seeds(0..200, options, THREADS, |_, _| ()), options);
+    let report = expect_pass(run_seeds(0..200, options, THREADS, |_, _| ()), options);
     println!("{report}");
     // Coverage checks: a run without faults or work proves nothing.
     assert!(report.done > 200_000 && report.faults_injected > 1_000 && report.crashes > 500, "{report}");
-    assert!(report.batches_lost > 100 && report.poisoned > 20 && report.suspicions > 50, "{report}");
+    assert!(
+        report.batches_lost > 100 && report.stores_failed > 20 && report.peers_marked_down > 50,
+        "{report}"
+    );
     assert!(report.disks_filled > 20, "{report}");
-    assert!(report.replayed > 1_000 && report.keys_handed_off > 1_000, "{report}");
+    assert!(report.hints_replayed > 1_000 && report.keys_handed_off > 1_000, "{report}");
     assert!(report.repair_sessions > 20_000 && report.rows_repaired > 1_000, "{report}");
-    assert!(report.flushed > 300, "{report}");
+    assert!(report.flushes_acknowledged > 300, "{report}");
 }
 
 #[test]
 fn the_same_seed_produces_the_same_trace() {
     let hash = |seed| run_seed(seed, SimulationOptions::default()).map(|report| report.hash);
-    let twice: Vec<_> = (300..330).map(|seed| (hash(seed), hash(seed))).collect();
-    assert!(twice.iter().all(|(first, second)| first == second && first.is_ok()), "{twice:?}");
-    let mut all: Vec<u64> = twice.into_iter().flat_map(|(first, _)| first).collect();
-    all.dedup();
-    assert_eq!(all.len(), 30, "different seeds must have different hashes");
+    let hash_pairs: Vec<_> = (300..330).map(|seed| (hash(seed), hash(seed))).collect();
+    assert!(hash_pairs.iter().all(|(first, second)| first == second && first.is_ok()), "{hash_pairs:?}");
+    let mut hashes: Vec<u64> = hash_pairs.into_iter().flat_map(|(first, _)| first).collect();
+    hashes.sort_unstable();
+    hashes.dedup();
+    assert_eq!(hashes.len(), 30, "different seeds must have different hashes");
 }
 
 #[test]
 fn four_hour_runs_pass() {
     let options = SimulationOptions { hours: Some(4.0), ..SimulationOptions::default() };
-    expect(run_seeds(0..4, options, THREADS, |_, _| ()), options);
+    expect_pass(run_seeds(0..4, options, THREADS, |_, _| ()), options);
 }
 
 /// Nodes are down for 2, 4, 80 and 200 hours with a grace period of 72 hours, all scaled down by 120.
@@ -62,11 +69,11 @@ fn tombstone_gc_resurrects_no_data_in_many_seeds() {
 fn run_tombstone_gc(seeds: Range<u64>) {
     let seed_count = seeds.end - seeds.start;
     let options = SimulationOptions { has_tombstone_gc: true, ..SimulationOptions::default() };
-    let report = expect(run_seeds(seeds, options, THREADS, |_, _| ()), options);
+    let report = expect_pass(run_seeds(seeds, options, THREADS, |_, _| ()), options);
     println!("{report}");
     // A long outage does not always expire the member, so some seeds have no expired member.
     assert!(
-        report.purged > 500 * seed_count && (seed_count < 10 || report.expired_members * 2 > seed_count),
+        report.keys_purged > 500 * seed_count && (seed_count < 10 || report.expired_members * 2 > seed_count),
         "{report}"
     );
 }
@@ -75,7 +82,7 @@ fn run_tombstone_gc(seeds: Range<u64>) {
 #[test]
 fn nothing_is_lost_while_the_ring_changes() {
     let options = SimulationOptions { has_ring_changes: true, ..SimulationOptions::default() };
-    let report = expect(run_seeds(0..12, options, THREADS, |_, _| ()), options);
+    let report = expect_pass(run_seeds(0..12, options, THREADS, |_, _| ()), options);
     println!("{report}");
     assert!(report.ring_changes > 80 && report.done > 40_000, "{report}");
 }
@@ -84,7 +91,7 @@ fn nothing_is_lost_while_the_ring_changes() {
 #[test]
 fn client_side_cache_staleness_is_bounded() {
     let options = SimulationOptions { has_client_caching: true, ..SimulationOptions::default() };
-    let report = expect(run_seeds(0..40, options, THREADS, |_, _| ()), options);
+    let report = expect_pass(run_seeds(0..40, options, THREADS, |_, _| ()), options);
     println!("{report}");
     assert!(report.cache_entries > 10_000 && report.invalidations > 5_000, "{report}");
 }
@@ -93,7 +100,7 @@ fn client_side_cache_staleness_is_bounded() {
 #[test]
 fn transactions_are_atomic_under_any_fault() {
     let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
-    let report = expect(run_seeds(0..30, options, THREADS, |_, _| ()), options);
+    let report = expect_pass(run_seeds(0..30, options, THREADS, |_, _| ()), options);
     println!("{report}");
     let [committed, rejected, in_doubt] = report.transactions;
     assert!(committed > 30_000 && rejected + in_doubt < committed / 4, "{report}");
@@ -111,7 +118,7 @@ fn ten_nodes_join_fifty_despite_a_partition_during_the_transition() {
 #[test]
 fn a_cluster_of_100_nodes_passes() {
     let options = SimulationOptions { nodes: Some(100), ..SimulationOptions::default() };
-    expect(run_seeds(0..2, options, THREADS, |_, _| ()), options);
+    expect_pass(run_seeds(0..2, options, THREADS, |_, _| ()), options);
 }
 
 #[test]
@@ -129,15 +136,15 @@ fn a_frozen_node_or_link_delays_other_nodes_by_about_a_second() {
 
 #[test]
 fn reads_see_acknowledged_writes_while_nodes_crash_two_at_a_time() {
-    let (mut stale, mut reads) = (0, 0);
+    let (mut stale_reads, mut reads) = (0, 0);
     for seed in 0..4 {
         let report =
             crash(seed, 5).unwrap_or_else(|failure| panic!("seed {seed} failed: {}", failure.message));
         println!("{report}");
         assert!(report.crashes >= 5, "{report}");
-        (stale, reads) = (stale + report.stale, reads + report.reads);
+        (stale_reads, reads) = (stale_reads + report.stale_reads, reads + report.reads);
     }
-    assert!(reads > 50_000 && stale == 0, "{stale} of {reads}");
+    assert!(reads > 50_000 && stale_reads == 0, "{stale_reads} of {reads}");
 }
 
 #[test]
@@ -153,9 +160,12 @@ fn both_sides_of_a_partition_serve_requests_and_converge_after_it_heals() {
                 "no operation may fail once the partition is detected: {report}"
             );
         }
-        assert!(report.contended > 50 && report.discarded > 0 && report.counters > 20, "{report}");
+        assert!(
+            report.contended_keys > 50 && report.discarded_writes > 0 && report.contended_counters > 20,
+            "{report}"
+        );
         assert_eq!(
-            report.run.before_reads.different, 0,
+            report.run.convergence_after_healing.different, 0,
             "hinted handoff alone must make the replicas converge: {report}"
         );
     }

@@ -30,17 +30,17 @@ impl Harness {
         }
     }
 
-    fn reading(&self, wall: i64, time: Option<i64>) -> ClockReading {
+    fn reading(&self, wall_offset: i64, time_offset: Option<i64>) -> ClockReading {
         let at = |ahead: i64| u64::try_from(EPOCH + self.now.0.cast_signed() + ahead).unwrap();
-        ClockReading { wall_us: at(wall), time_us: time.map(at) }
+        ClockReading { wall_us: at(wall_offset), agreed_time_us: time_offset.map(at) }
     }
 
     /// Peer `id` replies within 1 ms, with its wall clock offset by `wall_offset` and its cluster time, if
     /// any, by `time_offset`.
-    fn receive_reading(&mut self, id: u64, wall: i64, time: Option<i64>) {
+    fn receive_reading(&mut self, id: u64, wall_offset: i64, time_offset: Option<i64>) {
         let sent_at = self.now;
         self.now.0 += 500;
-        let reading = self.reading(wall, time);
+        let reading = self.reading(wall_offset, time_offset);
         self.now.0 += 500;
         self.agreement.record_response(NodeId(id), sent_at, self.now, reading, self.hlc);
     }
@@ -51,13 +51,13 @@ impl Harness {
 
     /// Runs a vote with the local wall clock offset by `wall_offset`. Returns the cluster time's offset in
     /// microseconds, and the state.
-    fn run_round(&mut self, wall: i64) -> (i64, ClockState) {
-        let wall_us = self.reading(wall, None).wall_us;
+    fn run_round(&mut self, wall_offset: i64) -> (i64, ClockState) {
+        let wall_us = self.reading(wall_offset, None).wall_us;
         let verdict = self.agreement.run_round(self.now, wall_us, self.hlc, &self.members);
-        let time = verdict.offset_us - EPOCH;
-        assert_eq!(verdict.correction_us, time - wall);
+        let time_offset = verdict.offset_us - EPOCH;
+        assert_eq!(verdict.correction_us, time_offset - wall_offset);
         assert_eq!(verdict, self.agreement.verdict());
-        (time, verdict.state)
+        (time_offset, verdict.state)
     }
 
     /// Establishes a cluster time with all clocks correct.
@@ -70,8 +70,8 @@ impl Harness {
 }
 
 /// Whether the difference is within the error of a 1 ms sample that is a few seconds old.
-fn is_close(time: i64, expected: i64) -> bool {
-    time.abs_diff(expected) <= 20_000
+fn is_close(time_offset: i64, expected: i64) -> bool {
+    time_offset.abs_diff(expected) <= 20_000
 }
 
 #[test]
@@ -88,12 +88,12 @@ fn a_clock_that_jumps_is_outvoted_until_it_is_corrected() {
     for jump in [HOUR, -HOUR] {
         let mut harness = Harness::new(3);
         harness.establish_time();
-        let (time, state) = harness.run_round(jump);
-        assert!(is_close(time, 0) && state == ClockState::Outvoted, "{time}");
+        let (time_offset, state) = harness.run_round(jump);
+        assert!(is_close(time_offset, 0) && state == ClockState::Outvoted, "{time_offset}");
         harness.wait(10_000);
         harness.receive_reading(2, 0, Some(0));
-        let (time, state) = harness.run_round(jump);
-        assert!(is_close(time, 0) && state == ClockState::Outvoted, "{time}");
+        let (time_offset, state) = harness.run_round(jump);
+        assert!(is_close(time_offset, 0) && state == ClockState::Outvoted, "{time_offset}");
         assert_eq!(harness.run_round(3 * MS), (3 * MS, ClockState::Agreed));
         assert!(is_close(harness.run_round(-jump).0, 0), "a jump in the other direction is outvoted too");
         assert_eq!(harness.run_round(0), (0, ClockState::Agreed));
@@ -108,8 +108,10 @@ fn a_starting_node_has_no_cluster_time_until_a_majority_has_voted() {
     harness.receive_reading(2, 0, Some(0));
     assert_eq!(harness.run_round(HOUR).1, ClockState::Settling);
     harness.receive_reading(3, 0, Some(0));
-    let (time, state) = harness.run_round(HOUR);
-    assert!(is_close(time, 0) && state == ClockState::Outvoted && harness.agreement.has_cluster_time());
+    let (time_offset, state) = harness.run_round(HOUR);
+    assert!(
+        is_close(time_offset, 0) && state == ClockState::Outvoted && harness.agreement.has_cluster_time()
+    );
 }
 
 #[test]
@@ -152,31 +154,31 @@ fn two_wrong_clocks_in_a_minority_partition_do_not_move_the_cluster_time() {
     // replied.
     harness.receive_reading(3, HOUR, Some(0));
     assert_eq!(harness.run_round(-MS), (-MS, ClockState::Agreed));
-    let (time, state) = harness.run_round(-HOUR);
-    assert!(is_close(time, -MS) && state == ClockState::Outvoted, "{time}");
+    let (time_offset, state) = harness.run_round(-HOUR);
+    assert!(is_close(time_offset, -MS) && state == ClockState::Outvoted, "{time_offset}");
     // Nor do they move the time of a starting node, if the peers have a cluster time.
     let mut starting = Harness::new(5);
     starting.receive_reading(2, HOUR, Some(0));
     starting.receive_reading(3, HOUR, Some(0));
-    let (time, _) = starting.run_round(MS);
-    assert!(is_close(time, MS), "{time}");
+    let (time_offset, _) = starting.run_round(MS);
+    assert!(is_close(time_offset, MS), "{time_offset}");
 }
 
 #[test]
 fn two_nodes_know_which_of_their_clocks_has_jumped() {
-    let mut right = Harness::new(2);
-    right.establish_time();
-    right.receive_reading(2, HOUR, Some(0));
-    assert_eq!(right.run_round(0), (0, ClockState::Agreed));
+    let mut correct = Harness::new(2);
+    correct.establish_time();
+    correct.receive_reading(2, HOUR, Some(0));
+    assert_eq!(correct.run_round(0), (0, ClockState::Agreed));
     let mut wrong = Harness::new(2);
     wrong.establish_time();
-    let (time, state) = wrong.run_round(HOUR);
-    assert!(is_close(time, 0) && state == ClockState::Outvoted);
+    let (time_offset, state) = wrong.run_round(HOUR);
+    assert!(is_close(time_offset, 0) && state == ClockState::Outvoted);
     // After a restart the node cannot detect the jump from its own clocks, but its peer has a cluster time.
     let mut restarted = Harness::new(2);
     restarted.receive_reading(2, 0, Some(0));
-    let (time, state) = restarted.run_round(HOUR);
-    assert!(is_close(time, 0) && state == ClockState::Outvoted, "{time}");
+    let (time_offset, state) = restarted.run_round(HOUR);
+    assert!(is_close(time_offset, 0) && state == ClockState::Outvoted, "{time_offset}");
 }
 
 #[test]
@@ -188,24 +190,24 @@ fn two_new_nodes_with_different_clocks_choose_the_earlier_one() {
     assert!(is_close(skew.ahead_us, HOUR) && skew.error_us < 600, "{skew:?}");
     let mut late = Harness::new(2);
     late.receive_reading(2, 0, None);
-    let (time, state) = late.run_round(HOUR);
-    assert!(is_close(time, 0) && state == ClockState::Outvoted, "{time}");
+    let (time_offset, state) = late.run_round(HOUR);
+    assert!(is_close(time_offset, 0) && state == ClockState::Outvoted, "{time_offset}");
 }
 
 #[test]
 fn the_earlier_clock_wins_at_startup_unless_it_is_behind_issued_timestamps() {
-    for stopped_ago in [0, 10_000 * MS, 100 * HOUR] {
-        for (wall, other) in [(HOUR, 0), (0, HOUR), (-HOUR, 0), (0, -HOUR)] {
+    for downtime in [0, 10_000 * MS, 100 * HOUR] {
+        for (wall_offset, other) in [(HOUR, 0), (0, HOUR), (-HOUR, 0), (0, -HOUR)] {
             // A clock that is an hour behind is detected only if the node was down for less than an hour.
-            let is_plausible = stopped_ago > HOUR;
-            let expected = if is_plausible { wall.min(other) } else { 0 };
+            let is_plausible = downtime > HOUR;
+            let expected = if is_plausible { wall_offset.min(other) } else { 0 };
             let mut harness = Harness::new(2);
-            let mark = EPOCH + harness.now.0.cast_signed() - stopped_ago + 400 * MS;
-            harness.hlc = Hlc::from_millis(u64::try_from(mark / MS).unwrap());
+            let high_water_mark = EPOCH + harness.now.0.cast_signed() - downtime + 400 * MS;
+            harness.hlc = Hlc::from_millis(u64::try_from(high_water_mark / MS).unwrap());
             harness.receive_reading(2, other, None);
-            let (time, state) = harness.run_round(wall);
-            assert!(is_close(time, expected), "{wall} {other} {stopped_ago}: {time}");
-            assert_eq!(state == ClockState::Agreed, wall == expected);
+            let (time_offset, state) = harness.run_round(wall_offset);
+            assert!(is_close(time_offset, expected), "{wall_offset} {other} {downtime}: {time_offset}");
+            assert_eq!(state == ClockState::Agreed, wall_offset == expected);
         }
     }
 }
@@ -217,8 +219,8 @@ fn the_cluster_time_follows_a_jump_by_a_majority() {
     harness.receive_reading(2, HOUR, Some(0));
     assert_eq!(harness.run_round(0), (0, ClockState::Agreed));
     harness.receive_reading(3, HOUR, Some(0));
-    let (time, state) = harness.run_round(0);
-    assert!(is_close(time, HOUR) && state == ClockState::Outvoted);
+    let (time_offset, state) = harness.run_round(0);
+    assert!(is_close(time_offset, HOUR) && state == ClockState::Outvoted);
 }
 
 #[test]
@@ -254,7 +256,7 @@ fn the_least_recently_probed_peers_are_probed_first() {
     let mut probed = Vec::new();
     for _ in 0..7 {
         probed.extend(harness.agreement.select_probe_targets(&peers));
-        harness.wait(ROUND_MS);
+        harness.wait(VOTE_INTERVAL_MS);
     }
     assert_eq!(probed.len(), 7 * PROBES_MAX, "{probed:?}");
     for peer in peers {
@@ -279,7 +281,7 @@ fn unsolicited_and_slow_responses_are_ignored() {
         NodeId(2),
         now,
         now.plus_millis(1),
-        ClockReading { wall_us: u64::MAX, time_us: Some(0) },
+        ClockReading { wall_us: u64::MAX, agreed_time_us: Some(0) },
         Hlc(u64::MAX),
     );
     harness.run_round(0);
@@ -289,22 +291,22 @@ proptest! {
     /// Holds for any readings of the minority, whether or not it includes this node.
     #[test]
     fn a_minority_cannot_move_the_cluster_time(
-        mut right in vec(-200 * MS..=200 * MS, 2..6),
+        mut correct in vec(-200 * MS..=200 * MS, 2..6),
         wrong in vec(prop_oneof![-HOUR..HOUR, Just(i64::MAX / 4), Just(i64::MIN / 4)], 0..6),
         is_own_wrong: bool,
         has_cluster_time: bool,
     ) {
-        let mut wrong = wrong[..wrong.len().min(right.len() - 1)].to_vec();
-        let mut harness = Harness::new((right.len() + wrong.len()) as u64);
+        let mut wrong = wrong[..wrong.len().min(correct.len() - 1)].to_vec();
+        let mut harness = Harness::new((correct.len() + wrong.len()) as u64);
         if has_cluster_time {
             harness.establish_time();
         }
-        let own = if is_own_wrong && !wrong.is_empty() { wrong.remove(0) } else { right.remove(0) };
+        let own = if is_own_wrong && !wrong.is_empty() { wrong.remove(0) } else { correct.remove(0) };
         let own = own.clamp(-EPOCH / 2, HOUR);
-        for (index, clock) in right.iter().chain(&wrong).enumerate() {
+        for (index, clock) in correct.iter().chain(&wrong).enumerate() {
             harness.receive_reading(index as u64 + 2, (*clock).clamp(-EPOCH / 2, HOUR), None);
         }
-        let (time, _) = harness.run_round(own);
-        prop_assert!(time.abs() <= (200 + DRIFT_MS.cast_signed()) * MS + 1_000, "{time}");
+        let (time_offset, _) = harness.run_round(own);
+        prop_assert!(time_offset.abs() <= (200 + DRIFT_MS.cast_signed()) * MS + 1_000, "{time_offset}");
     }
 }

@@ -11,7 +11,7 @@ use gyre_storage::Elements;
 
 use super::{ReadRound, ReplicaReply};
 use crate::coordinator::context::Context;
-use crate::coordinator::timers::POLL_EVERY;
+use crate::coordinator::timers::POLL_INTERVAL;
 use crate::time::MonoMicros;
 
 /// The time limit for digest retries, and the number of retries without a pause.
@@ -42,8 +42,8 @@ impl ReadRound {
         if std::mem::take(&mut self.digest_retries.is_due) {
             let (now, fingerprint) = (cx.now.mono, self.fingerprint());
             match self.digest_retries.last_pause {
-                Some((since, _)) if now < since + POLL_EVERY => return true,
-                Some((_, before)) if before == fingerprint || now >= self.started + RETRY_TIME_MAX => {
+                Some((since, _)) if now < since + POLL_INTERVAL => return true,
+                Some((_, before)) if before == fingerprint || now >= self.started_at + RETRY_TIME_MAX => {
                     return false;
                 }
                 _ => self.digest_retries.last_pause = Some((now, fingerprint)),
@@ -66,14 +66,14 @@ impl ReadRound {
     /// Whether the read is of a projection and the replicas disagree on which kinds of elements exist outside
     /// it. Only the whole key can resolve that, and repairing the projection does not make the replicas
     /// converge.
-    pub(super) fn differ_outside_projection(&self) -> bool {
-        let mut others = self.replies.iter().enumerate().filter_map(|(index, reply)| {
+    pub(super) fn replicas_differ_outside_projection(&self) -> bool {
+        let mut omitted_kinds = self.replies.iter().enumerate().filter_map(|(index, reply)| {
             let is_non_owner =
                 || self.replicas.is_fallback(index) || self.replicas.is_extra_hint_holder(index);
             let record = reply.record().filter(|record| !(record.is_absent() && is_non_owner()))?;
             Some(record.elements().map_or(0, Elements::omitted_kinds))
         });
-        others.next().is_some_and(|first| others.any(|other| other != first))
+        omitted_kinds.next().is_some_and(|first| omitted_kinds.any(|other| other != first))
     }
 
     /// A fingerprint of all replies.

@@ -23,7 +23,7 @@ impl ReadRound {
             let add = |merged: Record, record| merged.merge(&preceding_rows(record, &first, cx.key));
             return Some(records.fold(first.clone(), add));
         }
-        let merged = records.fold(Record::ABSENT, |all, one| all.merge(one));
+        let merged = records.fold(Record::ABSENT, |all, record| all.merge(record));
         if !merged.has_counters() && merged.elements().is_none() {
             return Some(merged);
         }
@@ -31,7 +31,7 @@ impl ReadRound {
         let lacking =
             self.replies.iter().enumerate().filter(|(_, reply)| reply.record().is_some_and(lacks_rows));
         let lacking = lacking.fold(0, |mask, (index, _)| mask | bit(index));
-        let read_early = lacking & self.replicas.live_owners() & !self.read_last;
+        let read_early = lacking & self.replicas.live_owners() & !self.last_read_replica;
         if read_early == 0 {
             return Some(merged);
         }

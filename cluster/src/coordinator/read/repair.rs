@@ -19,7 +19,7 @@ impl ReadRound {
             self.replies.iter().enumerate().filter(|&(index, _)| !replicas.is_extra_hint_holder(index));
         let stored = in_preference_list.filter_map(|(_, reply)| reply.record());
         let lacking = stored.map(|stored| missing_in(stored, &merged, cx.key));
-        let lacking = lacking.fold(Record::ABSENT, |all, one| all.merge(&one));
+        let lacking = lacking.fold(Record::ABSENT, |all, rows| all.merge(&rows));
         self.phase = ReadPhase::Repair { merged };
         let replied = self.mask(|reply| reply.record().is_some());
         for index in (0..replicas.len())
@@ -77,7 +77,7 @@ impl ReadRound {
                 pending & !replied & bit(index) != 0 && cx.env.is_alive(node)
             };
             let Some((index, _)) = self.replicas.iter().find(is_idle) else {
-                return Some(Err(self.timeout()));
+                return Some(Err(self.failure()));
             };
             self.repair(cx, index);
         }
@@ -112,9 +112,9 @@ const PATCH_THRESHOLD_BYTES: usize = 1 << 20;
 /// the result of the last row applies to all.
 pub(crate) fn apply_rows(shell: &mut dyn Shell, ticket: Ticket, key: KeyRef<'_>, rows: &Record) {
     if repeated_name_bytes(key.key, 1) > 0
-        && rows
-            .elements()
-            .is_some_and(|all| repeated_name_bytes(key.key, all.rows().count()) > PATCH_THRESHOLD_BYTES)
+        && rows.elements().is_some_and(|elements| {
+            repeated_name_bytes(key.key, elements.rows().count()) > PATCH_THRESHOLD_BYTES
+        })
     {
         return rows.each_row(key, |row| {
             shell.apply(if row.cell == Cell::Patch { ticket } else { Ticket::Ignored }, row);

@@ -24,7 +24,7 @@ use gyre_storage::{Hlc, Record, Version};
 
 use super::{Context, Replicas, WriteRound};
 use crate::coordinator::operation::{Content, Response};
-use crate::level::{Consistency, Quorum, QuorumStatus, Quorums};
+use crate::level::{Consistency, Quorum, QuorumMode, QuorumStatus};
 use crate::message::{CasMode, Levels, Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::ring::bit;
@@ -50,16 +50,16 @@ impl Acceptors {
         }
         let (local, majority) = (replicas.owner_index_of(primary)?, replicas.quorum(Consistency::Quorum));
         let others = replicas.live_owners() & !bit(local);
-        let owners = (0..replicas.len()).map(bit).filter(|replica_bit| others & replica_bit != 0);
-        let deciding = owners
+        let other_bits = (0..replicas.len()).map(bit).filter(|replica_bit| others & replica_bit != 0);
+        let decisive = other_bits
             .filter(|replica_bit| majority.is_met_with(bit(local) | replica_bit))
             .fold(0, |mask, replica_bit| mask | replica_bit);
         match () {
             () if majority.is_met_with(bit(local)) => {
                 Some(Acceptors { mask: 0, is_two_phase: false, primary_votes: true })
             }
-            () if deciding != 0 => {
-                Some(Acceptors { mask: deciding, is_two_phase: false, primary_votes: true })
+            () if decisive != 0 => {
+                Some(Acceptors { mask: decisive, is_two_phase: false, primary_votes: true })
             }
             () if majority.is_met_with(bit(local) | others) => {
                 Some(Acceptors { mask: others, is_two_phase: true, primary_votes: true })
@@ -70,7 +70,7 @@ impl Acceptors {
 
     /// The acceptors among `replicas` for a `primary` that has no vote. Returns `None` if they are not a
     /// majority.
-    pub(super) fn without(replicas: &Replicas, primary: NodeId) -> Option<Acceptors> {
+    pub(super) fn excluding_primary(replicas: &Replicas, primary: NodeId) -> Option<Acceptors> {
         let mask = replicas.live_owners() & !replicas.index_of(primary).map_or(0, bit);
         let is_majority = replicas.quorum(Consistency::Quorum).is_met_with(mask);
         is_majority.then_some(Acceptors { mask, is_two_phase: true, primary_votes: false })
@@ -98,7 +98,7 @@ pub(super) struct CasRound {
     /// The fields of the same names in [`Message::Cas`].
     requested_at: Hlc,
     expected_digest: u64,
-    quorums: Quorums,
+    quorum_mode: QuorumMode,
     /// Masks of the replicas that were asked to accept, and of those that reported a conflict.
     requested: u8,
     conflicted: u8,
@@ -137,7 +137,7 @@ impl CasRound {
     pub(super) fn send(
         cx: &mut Context<'_>,
         write: &mut WriteRound,
-        (acceptors, requested_at, quorums): (Acceptors, Hlc, Quorums),
+        (acceptors, requested_at, quorum_mode): (Acceptors, Hlc, QuorumMode),
         record: &Record,
         row: NewRow,
         reply: RmwReply,
@@ -148,7 +148,7 @@ impl CasRound {
             reply,
             requested_at,
             expected_digest: record.digest(),
-            quorums,
+            quorum_mode,
             requested: 0,
             conflicted: 0,
             blocked: 0,
@@ -176,10 +176,11 @@ impl CasRound {
         if let NewBody::Value(value, _) = &self.row.body {
             cx.shell.share_buffer(value);
         }
-        let CasRound { requested_at, expected_digest, quorums, .. } = *self;
-        let (request, row) = (write.request(cx), self.row.row(cx.key, self.version));
+        let CasRound { requested_at, expected_digest, quorum_mode, .. } = *self;
+        let (request, row) = (write.request(cx), self.row.to_row(cx.key, self.version));
         for (index, node) in write.replicas.iter().filter(|(index, _)| acceptors & bit(*index) != 0) {
-            if cx.send(node, &Message::Cas { request, requested_at, expected_digest, mode, quorums, row }) {
+            if cx.send(node, &Message::Cas { request, requested_at, expected_digest, mode, quorum_mode, row })
+            {
                 self.requested |= bit(index);
             }
         }
@@ -191,7 +192,7 @@ impl CasRound {
     }
 
     /// Whether `record` is the one from which the row was computed, or has the row as its newest.
-    pub(super) fn applies_to(&self, record: &Record) -> bool {
+    pub(super) fn is_applicable_to(&self, record: &Record) -> bool {
         record.digest() == self.expected_digest || record.newest_version() == self.version
     }
 
@@ -207,7 +208,7 @@ impl CasRound {
     pub(super) fn on_response(&mut self, cx: &mut Context<'_>, write: &mut WriteRound, response: &Response) {
         let position = write.replicas.index_of(response.from).filter(|_| write.matches_response(response));
         let Some(index) = position.filter(|&index| self.requested & bit(index) != 0) else { return };
-        let has_accepted = self.conflicted & bit(index) == 0;
+        let has_no_conflict = self.conflicted & bit(index) == 0;
         match response.content {
             Content::CasPrepared(prepared_id) => {
                 self.prepared.push((index, prepared_id));
@@ -215,15 +216,15 @@ impl CasRound {
                     self.send_decision(cx, write);
                 }
             }
-            Content::Applied | Content::Superseded { .. } if has_accepted => self.accepted.ack(index),
+            Content::Applied | Content::Superseded { .. } if has_no_conflict => self.accepted.ack(index),
             Content::Conflict => {
                 self.conflicted |= bit(index);
                 self.accepted.fail(index);
                 if self.is_decided {
-                    write.send_to(cx, &self.row.row(cx.key, self.version), bit(index));
+                    write.send_to(cx, &self.row.to_row(cx.key, self.version), bit(index));
                 }
             }
-            Content::Failed(_) | Content::PeerLost if has_accepted && !self.accepted.has_acked(index) => {
+            Content::Failed(_) | Content::PeerLost if has_no_conflict && !self.accepted.has_acked(index) => {
                 self.accepted.fail(index);
                 let is_outcome_unknown =
                     matches!(response.content, Content::Failed(Reason::Storage) | Content::PeerLost);
@@ -255,7 +256,7 @@ impl CasRound {
             .filter(|&local| self.primary_bit == bit(local))
             .for_each(|local| self.accepted.ack(local));
         self.send_decision(cx, write);
-        write.send_to(cx, &self.row.row(cx.key, self.version), !self.requested | self.conflicted);
+        write.send_to(cx, &self.row.to_row(cx.key, self.version), !self.requested | self.conflicted);
     }
 
     /// Sends the decision to the prepared acceptors. A row that is still undecided when the attempt ends is

@@ -9,15 +9,15 @@ use crate::message::{Message, Reason, RequestId};
 impl Operation for RmwOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
         let quorum = self.replicas.quorum(self.levels.read.max(self.levels.write));
-        let premature = || cx.env.premature_fallback(&self.replicas, self.levels, cx.now.mono);
+        let fallback_error = || cx.env.premature_fallback_error(&self.replicas, self.levels, cx.now.mono);
         let error = cx.env.admission_error(&self.replicas, quorum);
-        if let Some(failure) = error.or_else(|| premature().filter(|_| self.rmw.uses_cas())) {
-            return self.conclude(cx, Action::fail(failure));
+        if let Some(failure) = error.or_else(|| fallback_error().filter(|_| self.rmw.uses_cas())) {
+            return self.finalize(cx, Action::fail(failure));
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         self.read_started_at = cx.now.mono;
         let action = self.lock(cx);
-        self.conclude(cx, action)
+        self.finalize(cx, action)
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
@@ -39,8 +39,8 @@ impl Operation for RmwOp {
         let is_local = response.round == self.round && cx.is_self(response.from);
         let action = match (&mut self.phase, response.content) {
             (RmwPhase::Background { .. }, _) => return self.advance_background(cx),
-            (RmwPhase::Queueing, Content::Locked) => self.reached_front(cx),
-            (RmwPhase::Locking, Content::Locked) => self.locked(cx),
+            (RmwPhase::Queueing, Content::Locked) => self.on_queue_head_reached(cx),
+            (RmwPhase::Locking, Content::Locked) => self.on_locked(cx),
             (RmwPhase::ReadingLocal, Content::Found(record) | Content::Versions(record)) if is_local => {
                 self.on_local_record(cx, record)
             }
@@ -54,12 +54,12 @@ impl Operation for RmwOp {
             }
             _ => self.advance(cx),
         };
-        self.conclude(cx, action)
+        self.finalize(cx, action)
     }
 
     fn on_projection_changed(&mut self, cx: &mut Context<'_>) -> Action {
-        let action = if self.is_locked { self.locked(cx) } else { self.lock(cx) };
-        self.conclude(cx, action)
+        let action = if self.is_locked { self.on_locked(cx) } else { self.lock(cx) };
+        self.finalize(cx, action)
     }
 
     fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
@@ -68,7 +68,7 @@ impl Operation for RmwOp {
         };
         read.hedge(cx);
         let action = self.advance(cx);
-        self.conclude(cx, action)
+        self.finalize(cx, action)
     }
 
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
@@ -81,15 +81,15 @@ impl Operation for RmwOp {
             _ => None,
         };
         let action = match (read, &self.write_round) {
-            (Some(read), _) => Action::fail(read.timeout()),
+            (Some(read), _) => Action::fail(read.failure()),
             (None, Some(write)) => write.give_up(),
             (None, None) => Action::time_out(self.write_quorum().needed(), 0),
         };
-        self.conclude(cx, action)
+        self.finalize(cx, action)
     }
 
     fn advance_background(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.is_storing() {
+        if self.is_storing_locally() {
             return Action::Wait;
         }
         // Lock waiters need not wait for the acknowledgments.

@@ -49,7 +49,7 @@ impl RmwOp {
         if self.failed_over.is_some_and(|failover| record.newest_version().hlc > failover.requested_at) {
             return Some(Action::time_out(self.write_quorum().needed(), 0));
         }
-        let is_fenced = self.has_failed_over(cx);
+        let is_fenced = self.is_fenced_by_failover(cx);
         is_fenced.then(|| Action::fail(Failure::NoPrimary))
     }
 
@@ -66,7 +66,7 @@ impl RmwOp {
     }
 
     /// Whether the RMW has failed over to another replica.
-    pub(super) fn has_failed_over(&self, cx: &Context<'_>) -> bool {
+    pub(super) fn is_fenced_by_failover(&self, cx: &Context<'_>) -> bool {
         self.earliest_requested_at()
             .is_some_and(|requested_at| cx.shell.is_fenced_by_failover(cx.key.hash64(), requested_at))
     }

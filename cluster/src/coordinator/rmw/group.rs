@@ -84,7 +84,7 @@ impl Coordinator {
             }
             return;
         }
-        let operation = RmwOp::boxed(rmw, levels, replicas, forwarder, failed_over);
+        let operation = RmwOp::new_operation(rmw, levels, replicas, forwarder, failed_over);
         self.begin(shell, now, origin, key, operation);
     }
 
@@ -143,7 +143,7 @@ impl Group {
     }
 
     /// Distributes the group's `outcome` to the joined members, and returns the outcome of the first member.
-    pub(super) fn end(&mut self, cx: &mut Context<'_>, outcome: &Outcome) -> Outcome {
+    pub(super) fn distribute_outcome(&mut self, cx: &mut Context<'_>, outcome: &Outcome) -> Outcome {
         // If other nodes increment concurrently, the sum differs from the expected one.
         let expected = self.replies.iter().rev().find_map(|reply| reply.as_ref().ok());
         let offset = match (outcome, expected) {

@@ -30,13 +30,13 @@ impl RmwOp {
         if self.is_queue_head {
             self.phase = RmwPhase::Locking;
             let is_acquired = cx.shell.lock(key_hash, cx.op, lock_request) == LockResult::Acquired;
-            return if is_acquired { self.locked(cx) } else { Action::Wait };
+            return if is_acquired { self.on_locked(cx) } else { Action::Wait };
         }
         let is_increment = matches!(self.rmw, RmwBuf::Add(_));
         self.phase = if is_increment { RmwPhase::Queueing } else { RmwPhase::Locking };
         let lock = if is_increment { queue_lock_of(key_hash) } else { key_hash };
         if cx.shell.lock_deferred(lock, cx.op, lock_request) == LockResult::Acquired {
-            return if is_increment { self.reached_front(cx) } else { self.locked(cx) };
+            return if is_increment { self.on_queue_head_reached(cx) } else { self.on_locked(cx) };
         }
         let group = cx.env.open_groups.entry(key_hash, |(hash, _)| *hash == key_hash, |(hash, _)| *hash);
         group.insert((key_hash, cx.op));
@@ -44,7 +44,7 @@ impl RmwOp {
     }
 
     /// Continues once all earlier increments have ended.
-    pub(super) fn reached_front(&mut self, cx: &mut Context<'_>) -> Action {
+    pub(super) fn on_queue_head_reached(&mut self, cx: &mut Context<'_>) -> Action {
         self.is_queue_head = true;
         self.lock(cx)
     }

@@ -23,12 +23,12 @@ use crate::level::{Consistency, Level};
 
 /// The limit on repeated proposals of a row. Without it, two primaries that have both reserved a key would
 /// reject each other's proposals forever.
-const RESOLUTIONS_MAX: u8 = 3;
+const RESOLVE_ATTEMPTS_MAX: u8 = 3;
 
 impl RmwOp {
     /// Whether a CAS whose outcome is unknown can still be decided by an acceptor that has rejected it.
     pub(super) fn may_resolve(&self) -> bool {
-        self.resolutions < RESOLUTIONS_MAX && self.cas.as_ref().is_some_and(|cas| cas.may_repeat())
+        self.resolve_attempts < RESOLVE_ATTEMPTS_MAX && self.cas.as_ref().is_some_and(|cas| cas.may_repeat())
     }
 
     /// Reserves the key and starts the read.
@@ -37,9 +37,9 @@ impl RmwOp {
             cx.env.config.transactions.reserve(cx.key.hash64());
         }
         self.unlock(cx);
-        self.resolutions += 1;
+        self.resolve_attempts += 1;
         self.round = self.round.wrapping_add(1);
-        let level = Level { consistency: Consistency::Quorum, quorums: self.levels.quorums };
+        let level = Level { consistency: Consistency::Quorum, quorum_mode: self.levels.quorum_mode };
         let quorum = self.replicas.quorum(level.consistency);
         let mut read = ReadRound::new(cx, self.replicas, (level, quorum), self.round, ReadMode::Versions);
         read.send_initial_requests(cx);
@@ -50,9 +50,9 @@ impl RmwOp {
     /// Continues after the read, whose result is `record` if it has succeeded.
     pub(super) fn propose_again(&mut self, cx: &mut Context<'_>, record: Option<&Record>) -> Action {
         let (quorum, is_abandoned) =
-            (self.write_quorum(), self.has_forwarder_timed_out(cx) || self.has_failed_over(cx));
+            (self.write_quorum(), self.has_forwarder_timed_out(cx) || self.is_fenced_by_failover(cx));
         let proposal = self.cas.as_mut().expect("only a proposal is resolved");
-        if is_abandoned || !record.is_some_and(|record| proposal.applies_to(record)) {
+        if is_abandoned || !record.is_some_and(|record| proposal.is_applicable_to(record)) {
             return Action::time_out(quorum.needed(), 0);
         }
         self.round = self.round.wrapping_add(1);

@@ -1,6 +1,6 @@
 //! INCR: counter cells that are committed by compare-and-set.
 
-use super::{Harness, ONE, QUORUM, WALL, counter, timeout, unavailable, value, version};
+use super::{Harness, ONE, QUORUM, WALL_CLOCK, counter, timeout, unavailable, value, version};
 use crate::coordinator::Tag;
 use crate::level::Consistency;
 use crate::message::{Message, RequestId};
@@ -41,7 +41,7 @@ impl Harness {
                     self.serve(node, remote);
                 }
             }
-            self.commit(true);
+            self.commit_batch(true);
             self.deliver_granted_locks();
         }
         self.outcome(tag)
@@ -53,10 +53,10 @@ fn an_increment_is_stored_locally_only_after_another_replica_has_accepted_it() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(5, b"40"));
     let tag = add(&mut harness, 2);
-    assert!(harness.shell.applies.is_empty());
+    assert!(harness.shell.row_batch.is_empty());
     harness.serve(2, &value(5, b"40"));
     assert!(harness.is_pending(tag));
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), integer(42));
     assert_eq!(harness.shell.sent.len(), 2, "one message to each replica");
     assert!(harness.shell.locks.is_empty());
@@ -103,11 +103,11 @@ fn an_increment_in_doubt_is_not_replaced_by_the_next() {
     let mut harness = Harness::new();
     let tag = add(&mut harness, 5);
     let in_doubt = harness.cas_row();
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
     harness.shell.sent.clear();
     add(&mut harness, 1);
-    assert_eq!(harness.cas_row().merge(&in_doubt).view(WALL), Some(ValueView::Integer(6)));
+    assert_eq!(harness.cas_row().merge(&in_doubt).view(WALL_CLOCK), Some(ValueView::Integer(6)));
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn an_error_is_based_on_a_quorum_read_not_on_the_local_record() {
         let mut harness = Harness::new();
         harness.shell.record = Some(local);
         let tag = add(&mut harness, 1);
-        assert!(harness.shell.applies.is_empty() && harness.is_pending(tag));
+        assert!(harness.shell.row_batch.is_empty() && harness.is_pending(tag));
         assert_eq!(harness.serve_all(tag, &remote), expected);
         assert!(harness.shell.locks.is_empty());
     }
@@ -135,30 +135,30 @@ fn overflow_is_rejected_and_changes_nothing() {
     let peer = harness.shell.sent[0].to.0;
     harness.serve(peer, &maximum);
     assert_eq!(harness.outcome(tag), Outcome::Rejected(RmwError::Overflow));
-    assert!(harness.shell.applies.is_empty());
+    assert!(harness.shell.row_batch.is_empty());
 }
 
 #[test]
 fn an_increment_of_an_expired_key_writes_a_new_register() {
     let mut harness = Harness::new();
-    let expired = Record::from_register(version(5), Some(UnixMillis(WALL.0 - 1)), Some(b"40"));
+    let expired = Record::from_register(version(5), Some(UnixMillis(WALL_CLOCK.0 - 1)), Some(b"40"));
     harness.shell.record = Some(expired.clone());
     let tag = add(&mut harness, 2);
     assert_eq!(harness.serve_all(tag, &expired), integer(2));
     let local = harness.shell.record.clone().unwrap();
-    assert_eq!((local.view(WALL), local.expiry(WALL)), (Some(ValueView::Bytes(b"2")), None));
+    assert_eq!((local.view(WALL_CLOCK), local.expiry(WALL_CLOCK)), (Some(ValueView::Bytes(b"2")), None));
 }
 
 #[test]
 fn a_key_that_will_expire_keeps_its_expiry() {
     let mut harness = Harness::new();
-    let expiry = UnixMillis(WALL.0 + 1_000);
+    let expiry = UnixMillis(WALL_CLOCK.0 + 1_000);
     let expiring = Record::from_register(version(5), Some(expiry), Some(b"40"));
     harness.shell.record = Some(expiring.clone());
     let tag = add(&mut harness, 2);
     assert_eq!(harness.serve_all(tag, &expiring), integer(42));
     let local = harness.shell.record.clone().unwrap();
-    assert_eq!((local.expiry(WALL), local.view(expiry)), (Some(expiry), None));
+    assert_eq!((local.expiry(WALL_CLOCK), local.view(expiry)), (Some(expiry), None));
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn a_new_actor_does_not_modify_the_cell_of_the_old_one() {
     assert_eq!(harness.serve_all(tag, &before), integer(32));
     // If a replica has increments of the old actor that this node has lost, they still count.
     let more_complete = counter(ACTOR - 1, 8, Version::ZERO, 31).merge(&row);
-    assert_eq!(more_complete.merge(&before).view(WALL), Some(ValueView::Integer(33)));
+    assert_eq!(more_complete.merge(&before).view(WALL_CLOCK), Some(ValueView::Integer(33)));
 }
 
 #[test]
@@ -179,10 +179,10 @@ fn the_lock_is_held_until_the_local_commit_even_past_the_deadline() {
     let mut harness = Harness::new();
     let tag = add(&mut harness, 1);
     harness.serve(2, &Record::ABSENT);
-    harness.wait(5_000);
+    harness.advance_ms(5_000);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
     assert!(!harness.shell.locks.is_empty());
-    harness.commit(true);
+    harness.commit_batch(true);
     assert!(harness.shell.locks.is_empty());
 }
 
@@ -192,7 +192,7 @@ fn a_failure_of_the_local_store_fails_the_increment() {
     let tag = add(&mut harness, 1);
     harness.serve(2, &Record::ABSENT);
     harness.serve(3, &Record::ABSENT);
-    harness.commit(false);
+    harness.commit_batch(false);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
     assert!(harness.shell.locks.is_empty());
 }
@@ -200,10 +200,10 @@ fn a_failure_of_the_local_store_fails_the_increment() {
 #[test]
 fn at_level_one_the_local_store_is_enough() {
     let mut harness = Harness::new();
-    harness.down(2);
-    harness.down(3);
+    harness.disconnect(2);
+    harness.disconnect(3);
     let tag = add_at(&mut harness, 3, ONE);
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), integer(3));
 }
 
@@ -211,7 +211,7 @@ fn at_level_one_the_local_store_is_enough() {
 fn without_cas_a_node_with_a_failed_store_rejects_increments() {
     let mut harness = Harness::new();
     let failed = add_at(&mut harness, 5, ONE);
-    harness.commit(false);
+    harness.commit_batch(false);
     harness.shell.has_store_failed = true;
     assert!(matches!(harness.outcome(failed), Outcome::Failed(Failure::Timeout { .. })));
     harness.shell.sent.clear();
@@ -233,16 +233,16 @@ fn a_node_that_may_lack_its_own_cell_reads_a_quorum_of_the_others() {
         // The node reads once for its own cell, and once as a replica in the quorum read.
         for _ in 0..2 {
             for ticket in std::mem::take(&mut harness.shell.disk_reads) {
-                harness.core.local_record(&mut harness.shell, harness.now, ticket, None);
+                harness.core.on_local_record(&mut harness.shell, harness.now, ticket, None);
             }
         }
-        assert!(harness.shell.applies.is_empty(), "nothing is written before the quorum read ends");
+        assert!(harness.shell.row_batch.is_empty(), "nothing is written before the quorum read ends");
         let stored = value(5, b"40").merge(&counter(ACTOR, 6, version(5), 3));
         harness.serve(2, &stored);
         harness.serve(3, &stored);
         if level == QUORUM {
             for node in [2, 3] {
-                assert!(harness.shell.applies.is_empty(), "both others must accept: this node has no vote");
+                assert!(harness.shell.row_batch.is_empty(), "both others must accept: this node has no vote");
                 harness
                     .reply(node, |_, request| Message::CasPrepared { request, prepared_id: RequestId(node) });
             }
@@ -250,7 +250,7 @@ fn a_node_that_may_lack_its_own_cell_reads_a_quorum_of_the_others() {
                 .into_iter()
                 .for_each(|node| harness.reply(node, |_, request| Message::Applied { request }));
         }
-        harness.commit(true);
+        harness.commit_batch(true);
         assert_eq!(harness.outcome(tag), integer(45), "{level:?}");
     }
 }

@@ -7,7 +7,7 @@ use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
 
-fn start(harness: &mut Harness) -> Tag {
+fn start_count(harness: &mut Harness) -> Tag {
     let tag = harness.tag();
     harness.core.count(&mut harness.shell, harness.now, tag, &SlotSet::all());
     tag
@@ -20,7 +20,7 @@ fn keys(keys: u64) -> Vec<KeyCount> {
 /// This node counts the requested slots, with one key per slot.
 fn count_locally(harness: &mut Harness) -> SlotSet {
     let (ticket, slots) = harness.shell.counts.remove(0);
-    harness.core.counted(&mut harness.shell, harness.now, ticket, Some(keys(slots.len() as u64)));
+    harness.core.on_counted(&mut harness.shell, harness.now, ticket, Some(keys(slots.len() as u64)));
     slots
 }
 
@@ -38,7 +38,7 @@ fn count_at(harness: &mut Harness, node: u64) -> SlotSet {
 #[test]
 fn a_replica_of_all_slots_counts_without_messages() {
     let mut harness = Harness::new();
-    let tag = start(&mut harness);
+    let tag = start_count(&mut harness);
     assert!(harness.shell.sent.is_empty());
     assert!(count_locally(&mut harness) == SlotSet::all());
     assert_eq!(harness.outcome(tag), Outcome::Counted(keys(u64::from(SLOTS))));
@@ -46,11 +46,11 @@ fn a_replica_of_all_slots_counts_without_messages() {
 
 #[test]
 fn every_slot_is_counted_exactly_once_even_if_replicas_fail() {
-    let mut harness = Harness::with(6, |_| true);
-    let tag = start(&mut harness);
+    let mut harness = Harness::with_nodes(6, |_| true);
+    let tag = start_count(&mut harness);
     let mut slots = vec![count_locally(&mut harness)];
     harness.reply(2, |_, request| Message::Failed { request, reason: Reason::Storage });
-    harness.down(3);
+    harness.disconnect(3);
     while let Some(node) = (2..=6).find(|&node| !harness.requests(node).is_empty()) {
         if node == 3 {
             // Requests sent before the node went down are never answered.
@@ -59,7 +59,7 @@ fn every_slot_is_counted_exactly_once_even_if_replicas_fail() {
                 .sent
                 .iter_mut()
                 .filter(|sent| sent.to == NodeId(3))
-                .for_each(|s| s.is_answered = true);
+                .for_each(|sent| sent.is_answered = true);
             continue;
         }
         slots.push(count_at(&mut harness, node));
@@ -73,9 +73,9 @@ fn every_slot_is_counted_exactly_once_even_if_replicas_fail() {
 
 #[test]
 fn a_slot_without_a_live_replica_fails_the_count() {
-    let mut harness = Harness::with(6, |_| true);
-    (2..=4).for_each(|node| harness.down(node));
-    let tag = start(&mut harness);
+    let mut harness = Harness::with_nodes(6, |_| true);
+    (2..=4).for_each(|node| harness.disconnect(node));
+    let tag = start_count(&mut harness);
     assert_eq!(harness.outcome(tag), unavailable(1, 0));
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use gyre_storage::{Body, Hlc, KeyRef, Record, Row, Version};
 
 use super::rmw::SET_NX;
-use super::{FORWARDED, Harness, LINK, ONE, QUORUM, REQUESTED_AT, timeout, value};
+use super::{Harness, LINK, ONE, PEER_REQUEST_ID, QUORUM, REQUESTED_AT, timeout, value};
 use crate::level::Consistency;
 use crate::message::{CasMode, Message, Reason, RequestId};
 use crate::node::NodeId;
@@ -18,7 +18,9 @@ const APPEND: Rmw<'static> = Rmw::Append { value: b"!", bytes_max: 100 };
 
 /// Four nodes. Node 1 is not a replica of the key; node 2 is its primary, and node 3 is next.
 fn harness() -> Harness {
-    Harness::with(4, |replicas| replicas[..2] == [NodeId(2), NodeId(3)] && !replicas.contains(&NodeId(1)))
+    Harness::with_nodes(4, |replicas| {
+        replicas[..2] == [NodeId(2), NodeId(3)] && !replicas.contains(&NodeId(1))
+    })
 }
 
 /// `None` unless an RMW was forwarded to `node`; otherwise whether a previous primary may have applied it.
@@ -58,7 +60,7 @@ fn an_rmw_unanswered_at_a_graceful_shutdown_goes_to_the_next_replica() {
     harness.core.peer_closing(&mut harness.shell, harness.now, NodeId(3));
     assert!(harness.is_pending(second), "the RMW was forwarded to another node");
     harness.core.peer_closing(&mut harness.shell, harness.now, NodeId(2));
-    harness.down(2);
+    harness.disconnect(2);
     assert_eq!(harness.outcome(first), Outcome::Modified(RmwReply::Integer(1)));
     assert_eq!(is_failover(&harness, 3), Some(false));
     assert!(harness.is_pending(second));
@@ -83,17 +85,17 @@ fn an_rmw_fails_over_at_most_once_and_an_increment_never_does() {
 fn a_command_that_may_have_crashed_its_primary_is_not_sent_to_the_next_replica() {
     let mut harness = harness();
     let in_flight = harness.rmw(&APPEND, (QUORUM, QUORUM));
-    harness.down(2);
+    harness.disconnect(2);
     assert_eq!((harness.outcome(in_flight), is_failover(&harness, 3)), (timeout(2, 0), None));
     harness.rmw(&APPEND, (QUORUM, QUORUM));
     assert_eq!(is_failover(&harness, 3), Some(false), "later commands go to the next replica");
 }
 
 /// Node 2 sends node 1 an RMW that has failed over from node 3. Node 1 then reads `record`.
-fn failed_over(rmw: Rmw<'_>, record: &Record) -> Harness {
+fn harness_after_failover(rmw: Rmw<'_>, record: &Record) -> Harness {
     let mut harness = Harness::new();
     harness.shell.record = Some(record.clone());
-    harness.down(3);
+    harness.disconnect(3);
     harness.receive_rmw(2, rmw, (QUORUM, QUORUM), true);
     assert_eq!(harness.shell.fenced_until, REQUESTED_AT);
     let fence = harness.requests(2).remove(0);
@@ -106,21 +108,21 @@ fn failed_over(rmw: Rmw<'_>, record: &Record) -> Harness {
 #[test]
 fn the_new_primary_applies_an_rmw_that_the_former_one_did_not() {
     let record = value(REQUESTED_AT.0 - 1, b"old");
-    let mut harness = failed_over(APPEND, &record);
+    let mut harness = harness_after_failover(APPEND, &record);
     harness.serve(2, &record);
-    harness.commit(true);
+    harness.commit_batch(true);
     let result = Ok(RmwReply::Integer(4));
     assert!(
-        matches!(&harness.responses()[..], [Message::RmwResult { request: FORWARDED, result: sent, .. }] if *sent == result)
+        matches!(&harness.responses()[..], [Message::RmwResult { request: PEER_REQUEST_ID, result: sent, .. }] if *sent == result)
     );
 }
 
 #[test]
 fn an_rmw_that_may_have_been_applied_is_not_applied_again() {
-    let harness = failed_over(SET_NX, &value(REQUESTED_AT.0 + 1, b"mine"));
+    let harness = harness_after_failover(SET_NX, &value(REQUESTED_AT.0 + 1, b"mine"));
     let reason = Reason::Timeout { needed: 2, acked: 0 };
-    assert_eq!(harness.responses(), [Message::Failed { request: FORWARDED, reason }]);
-    assert!(harness.shell.applies.is_empty() && harness.shell.locks.is_empty());
+    assert_eq!(harness.responses(), [Message::Failed { request: PEER_REQUEST_ID, reason }]);
+    assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
 }
 
 /// Found by simulation seeds 3005 and 3060 with five nodes. Node 2 may have accepted the first attempt, which
@@ -166,12 +168,12 @@ fn a_replica_rejects_the_cas_of_a_fenced_primary() {
                 requested_at,
                 expected_digest,
                 mode: CasMode::Store,
-                quorums: crate::level::Quorums::Strict,
+                quorum_mode: crate::level::QuorumMode::Strict,
                 row,
             },
         );
     }
-    harness.commit(true);
+    harness.commit_batch(true);
     let (rejected, accepted) = (RequestId(REQUESTED_AT.0), RequestId(REQUESTED_AT.0 + 1));
     let applied = Message::Applied { request: accepted };
     let fence = Message::Failover { key_hash: key.hash64(), requested_at: REQUESTED_AT };
@@ -185,17 +187,18 @@ fn a_primary_that_resumes_rejects_an_rmw_that_has_failed_over() {
     harness.shell.fenced_until = REQUESTED_AT;
     harness.forward_from(2, APPEND, (QUORUM, Consistency::Quorum));
     let reason = Reason::NotReplica;
-    assert_eq!(harness.responses(), [Message::Failed { request: FORWARDED, reason }]);
+    assert_eq!(harness.responses(), [Message::Failed { request: PEER_REQUEST_ID, reason }]);
     assert!(harness.shell.sent.is_empty() && harness.shell.locks.is_empty());
 }
 
 #[test]
 fn a_primary_that_needs_fallbacks_declines_a_command_that_may_fail_over() {
-    let mut harness = Harness::with(6, |replicas| replicas[0] == NodeId(1) && !replicas.contains(&NodeId(6)));
-    harness.replicas.clone()[1..].iter().for_each(|replica| harness.down(replica.0));
+    let mut harness =
+        Harness::with_nodes(6, |replicas| replicas[0] == NodeId(1) && !replicas.contains(&NodeId(6)));
+    harness.replicas.clone()[1..].iter().for_each(|replica| harness.disconnect(replica.0));
     let name = harness.key.clone();
     let forwarded = |may_fail_over, deadline| Message::Rmw {
-        request: FORWARDED,
+        request: PEER_REQUEST_ID,
         key: gyre_storage::KeyRef::new(0, name.as_bytes()),
         deadline,
         requested_at: REQUESTED_AT,
@@ -205,7 +208,10 @@ fn a_primary_that_needs_fallbacks_declines_a_command_that_may_fail_over() {
         rmw: APPEND,
     };
     harness.receive_from(6, forwarded(true, harness.now.wall));
-    assert_eq!(harness.responses(), [Message::Failed { request: FORWARDED, reason: Reason::NotReplica }]);
+    assert_eq!(
+        harness.responses(),
+        [Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica }]
+    );
     assert!(harness.shell.sent.is_empty());
     harness.receive_from(6, forwarded(false, harness.now.wall));
     assert!(harness.responses().len() == 1 && !harness.shell.sent.is_empty(), "it uses fallbacks");

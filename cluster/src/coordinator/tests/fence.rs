@@ -26,7 +26,7 @@ fn receive_epoch(harness: &mut Harness, epoch: u64) {
 
 fn receive_read(harness: &mut Harness) {
     let key = KeyRef::new(0, b"k");
-    let message = Message::Read { request: FORWARDED, level: super::QUORUM.into(), key };
+    let message = Message::Read { request: PEER_REQUEST_ID, level: super::QUORUM.into(), key };
     harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, message);
 }
 
@@ -35,14 +35,14 @@ fn the_new_epoch_is_announced_once_operations_on_the_old_ring_have_ended() {
     let (mut harness, next) = harness();
     let tag = harness.set(b"v", QUORUM);
     harness.core.set_ring(next, 2);
-    harness.wait(1);
+    harness.advance_ms(1);
     assert_eq!(announced(&harness, 2), None, "the write is still in flight on the old ring");
     assert!(!harness.core.fence(2, true), "even a forced fence waits for local operations");
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.serve(2, &Record::ABSENT);
     harness.serve(3, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
-    harness.wait(200);
+    harness.advance_ms(200);
     assert_eq!([2, 3].map(|node| announced(&harness, node)), [Some(2); 2]);
     assert!(harness.core.fence(2, false));
 }
@@ -52,13 +52,13 @@ fn a_fence_rejects_peers_that_have_not_announced_its_epoch() {
     let (mut harness, next) = harness();
     receive_epoch(&mut harness, 1);
     harness.core.set_ring(next, 2);
-    harness.wait(1);
+    harness.advance_ms(1);
     assert!(!harness.core.fence(2, false), "a peer may still route requests by the old ring");
     receive_read(&mut harness);
     assert!(matches!(harness.responses()[..], [Message::Found { .. }]));
     assert!(harness.core.fence(2, true));
     receive_read(&mut harness);
-    let rejection = Message::Failed { request: FORWARDED, reason: Reason::NotReplica };
+    let rejection = Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica };
     assert_eq!(harness.responses()[1..], [rejection]);
     receive_epoch(&mut harness, 2);
     receive_read(&mut harness);
@@ -74,13 +74,13 @@ fn an_rmw_routed_by_the_former_ring_is_served_until_that_ring_is_fenced() {
     harness.forward_from(2, increment, (QUORUM, QUORUM));
     assert!(harness.responses().is_empty(), "this node executes the RMW");
     assert!(!harness.shell.locks.is_empty());
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     // A peer that knows the new ring never contacts this node, and the fence rejects all others.
     receive_epoch(&mut harness, 2);
-    harness.wait(1);
+    harness.advance_ms(1);
     assert!(harness.core.fence(2, false));
     let before = harness.responses().len();
     harness.forward_from(2, increment, (QUORUM, QUORUM));
-    let rejection = Message::Failed { request: FORWARDED, reason: Reason::NotReplica };
+    let rejection = Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica };
     assert_eq!(harness.responses()[before..], [rejection]);
 }

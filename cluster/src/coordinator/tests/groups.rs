@@ -26,8 +26,8 @@ fn outcome_of(reply: Result<CollectionReply, CollectionError>) -> Outcome {
 
 /// Grants the lock to the next waiter.
 fn grant_next_lock(harness: &mut Harness) {
-    let (op, hash) = harness.shell.granted.remove(0);
-    harness.core.locked(&mut harness.shell, harness.now, op, hash);
+    let (op, hash) = harness.shell.granted_locks.remove(0);
+    harness.core.on_locked(&mut harness.shell, harness.now, op, hash);
 }
 
 #[test]
@@ -41,16 +41,16 @@ fn waiting_commands_commit_as_one_row_with_separate_replies() {
         run(&mut harness, &[b"scard"]),
     ];
     harness.serve(2, &Record::ABSENT);
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(first), outcome_of(Ok(CollectionReply::Integer(1))));
     grant_next_lock(&mut harness);
-    assert!(harness.shell.granted.is_empty(), "no other operation waits for the lock");
+    assert!(harness.shell.granted_locks.is_empty(), "no other operation waits for the lock");
     let stored = harness.shell.record.clone().unwrap();
     assert_eq!(harness.requests(2).len(), 1, "one message to each replica");
     harness.serve(2, &stored);
     assert!(waiting.iter().all(|&tag| harness.is_pending(tag)));
-    assert_eq!(harness.shell.applies.len(), 1);
-    harness.commit(true);
+    assert_eq!(harness.shell.row_batch.len(), 1);
+    harness.commit_batch(true);
     let expected = [Ok(1), Ok(1), Err(CollectionError::WRONG_TYPE), Ok(3)];
     for (tag, expected) in waiting.into_iter().zip(expected) {
         assert_eq!(harness.outcome(tag), outcome_of(expected.map(CollectionReply::Integer)));
@@ -65,14 +65,14 @@ fn waiting_increments_commit_as_one_row_with_separate_sums() {
     let first = add(&mut harness, 2);
     let waiting = [add(&mut harness, 3), add(&mut harness, 10), add(&mut harness, -1)];
     harness.serve(2, &value(5, b"9223372036854775800"));
-    harness.commit(true);
+    harness.commit_batch(true);
     let sum = |sum| Outcome::Modified(RmwReply::Integer(sum));
     assert_eq!(harness.outcome(first), sum(9_223_372_036_854_775_802));
     let stored = harness.shell.record.clone().unwrap();
     grant_next_lock(&mut harness);
     harness.serve(2, &stored);
-    assert_eq!(harness.shell.applies.len(), 1);
-    harness.commit(true);
+    assert_eq!(harness.shell.row_batch.len(), 1);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(waiting[0]), sum(9_223_372_036_854_775_805));
     assert_eq!(harness.outcome(waiting[1]), Outcome::Rejected(RmwError::Overflow));
     assert_eq!(harness.outcome(waiting[2]), sum(9_223_372_036_854_775_804));
@@ -96,15 +96,15 @@ fn only_compatible_rmws_of_the_same_level_form_a_group() {
 fn the_members_of_a_group_time_out_with_its_first_member() {
     let mut harness = Harness::new();
     let first = add(&mut harness, 1);
-    harness.wait(1_000);
+    harness.advance_ms(1_000);
     let second = add(&mut harness, 1);
-    harness.wait(900);
+    harness.advance_ms(900);
     let third = add(&mut harness, 1);
-    harness.wait(100);
+    harness.advance_ms(100);
     assert_eq!(harness.outcome(first), timeout(2, 0));
-    harness.commit(true);
+    harness.commit_batch(true);
     grant_next_lock(&mut harness);
-    harness.wait(1_000);
+    harness.advance_ms(1_000);
     assert!(
         !harness.is_pending(second) && !harness.is_pending(third),
         "a member ends with the operation that it has joined"
@@ -116,12 +116,12 @@ fn the_members_of_a_group_time_out_with_its_first_member() {
 fn a_group_has_the_request_time_of_its_oldest_member() {
     let mut harness = Harness::new();
     run(&mut harness, &[b"sadd", b"a"]);
-    let own = run(&mut harness, &[b"sadd", b"b"]);
+    let local = run(&mut harness, &[b"sadd", b"b"]);
     let mut commands = Vec::new();
     put_command(&mut commands, b"sadd", [&b"c"[..]].into_iter());
     harness.forward_from(2, Rmw::Collection { commands: &commands }, (QUORUM, QUORUM));
     harness.serve(2, &Record::ABSENT);
-    harness.commit(true);
+    harness.commit_batch(true);
     grant_next_lock(&mut harness);
     let requested_at = match harness.requests(2)[..] {
         [(_, Message::Cas { requested_at, .. })] => requested_at,
@@ -130,7 +130,7 @@ fn a_group_has_the_request_time_of_its_oldest_member() {
     assert_eq!(requested_at, REQUESTED_AT);
     let stored = harness.shell.record.clone().unwrap();
     harness.serve(2, &stored);
-    harness.commit(true);
-    assert_eq!(harness.outcome(own), outcome_of(Ok(CollectionReply::Integer(1))));
+    harness.commit_batch(true);
+    assert_eq!(harness.outcome(local), outcome_of(Ok(CollectionReply::Integer(1))));
     assert!(matches!(harness.responses()[..], [Message::RmwResult { result: Ok(_), .. }]));
 }

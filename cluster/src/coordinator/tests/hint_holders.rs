@@ -6,7 +6,7 @@ use crate::gossip::HintTargetSet;
 /// A harness in which node 1 is the first of three replicas. Also returns the other two replicas and the two
 /// possible fallbacks.
 fn harness() -> (Harness, [u64; 2], [u64; 2]) {
-    let harness = Harness::with(5, |replicas| replicas[0] == NodeId(1));
+    let harness = Harness::with_nodes(5, |replicas| replicas[0] == NodeId(1));
     let others = [harness.replicas[1].0, harness.replicas[2].0];
     let slot = KeyRef::new(0, harness.key.as_bytes()).slot();
     let fallbacks: Vec<u64> = harness.core.env.ring.fallbacks(slot).map(|node| node.0).collect();
@@ -45,7 +45,7 @@ fn stale_replicas_count_only_together_with_their_hint_holders() {
     harness.serve(hint_holder, &newest);
     harness.serve(hint_holder, &newest);
     // Two replicas store the row before the read returns it. No other node is repaired.
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.serve(stale[0], &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Record(newest));
     assert!(harness.requests(hint_holder).is_empty() && harness.requests(idle).is_empty());
@@ -62,7 +62,7 @@ fn a_hint_holder_that_lacks_the_key_or_is_down_does_not_block_a_read() {
         stale.iter().for_each(|&node| harness.serve(node, &stored));
         assert!(harness.is_pending(tag));
         if is_down {
-            harness.down(hint_holder);
+            harness.disconnect(hint_holder);
         } else {
             harness.serve(hint_holder, &Record::ABSENT);
         }
@@ -78,13 +78,13 @@ fn a_hint_holder_that_lacks_the_key_or_is_down_does_not_block_a_read() {
 fn a_returned_replica_is_stale_until_gossip_has_reported_its_hint_holders() {
     let (mut harness, others, hint_holders) = harness();
     for node in others {
-        harness.down(node);
+        harness.disconnect(node);
         harness.core.peer_up(&mut harness.shell, NodeId(node));
     }
     harness.read(QUORUM);
     assert!(hint_holders.iter().all(|hint_holder| contacted(&harness).contains(hint_holder)));
-    harness.wait(1);
-    harness.wait(3_000);
+    harness.advance_ms(1);
+    harness.advance_ms(3_000);
     let before = harness.shell.sent.len();
     harness.read(QUORUM);
     assert_eq!(harness.shell.sent.len(), before + 1);
@@ -96,5 +96,5 @@ fn an_increment_reads_the_hint_holder_if_the_replicas_are_stale() {
     harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&[1, stale[0], stale[1]]));
     let tag = harness.rmw(&Rmw::Add { delta: 1 }, (QUORUM, QUORUM));
     assert!(matches!(harness.requests(hint_holder)[0].1, Message::Read { .. } | Message::Digest { .. }));
-    assert!(harness.is_pending(tag) && harness.shell.applies.is_empty());
+    assert!(harness.is_pending(tag) && harness.shell.row_batch.is_empty());
 }

@@ -45,17 +45,17 @@ use crate::receipt::Receipt;
 use crate::ring::{Ring, RingMember};
 use crate::rmw::{Rmw, SiblingAlert};
 use crate::time::{MonoMicros, Now};
-use crate::topology::Databases;
+use crate::topology::DatabaseRange;
 
 const QUORUM: Consistency = Consistency::Quorum;
 const ONE: Consistency = Consistency::One;
 const ALL: Consistency = Consistency::All;
 const LINK: LinkId = LinkId(77);
 /// The ID of a peer's request.
-const FORWARDED: RequestId = RequestId(5);
+const PEER_REQUEST_ID: RequestId = RequestId(5);
 /// The request timestamp of a forwarded read-modify-write (RMW).
 const REQUESTED_AT: Hlc = Hlc(1_000_000 << 16);
-const WALL: UnixMillis = UnixMillis(1_000_000);
+const WALL_CLOCK: UnixMillis = UnixMillis(1_000_000);
 
 /// A message that was sent.
 #[derive(Debug)]
@@ -70,21 +70,21 @@ struct Sent {
 struct MockShell {
     sent: Vec<Sent>,
     responses: Vec<Vec<u8>>,
-    applies: Vec<(Ticket, Record)>,
+    row_batch: Vec<(Ticket, Record)>,
     /// The transaction log updates in the current batch, and the log on disk.
     log_batch: Vec<(Ticket, Vec<u8>, Option<Vec<u8>>)>,
     log: BTreeMap<Vec<u8>, Vec<u8>>,
-    is_incomplete: bool,
+    has_lost_rows: bool,
     /// Hints stored locally: the target and the version that it missed.
     hints: Vec<(NodeId, Version)>,
     dropped_hints: usize,
-    flushes: Vec<(Ticket, Databases, Version)>,
+    flushes: Vec<(Ticket, DatabaseRange, Version)>,
     scans: Vec<(Ticket, ScanRange)>,
     counts: Vec<(Ticket, SlotSet)>,
     /// The local record in memory; if `None`, reads go to disk.
     record: Option<Record>,
     /// An upper bound on the timestamp of any local string value.
-    newest: Hlc,
+    newest_value: Hlc,
     /// The timestamp of the newest RMW that has started on this node, on any key.
     newest_rmw: Hlc,
     /// The timestamp of the newest in-doubt RMW, on any key.
@@ -92,14 +92,14 @@ struct MockShell {
     /// RMWs requested up to this time have failed over to another node.
     fenced_until: Hlc,
     /// The local record without the value of its large string.
-    versions: Option<Record>,
+    record_without_value: Option<Record>,
     disk_reads: Vec<Ticket>,
     full_queues: HashSet<NodeId>,
     /// Peers whose links have stalled, and since when.
     stalled: HashMap<NodeId, MonoMicros>,
     has_store_failed: bool,
     locks: HashMap<u64, LockedKey<OpId>>,
-    granted: Vec<(OpId, u64)>,
+    granted_locks: Vec<(OpId, u64)>,
     finished: Vec<(Tag, Outcome)>,
     receipts: HashMap<Tag, Receipt>,
     sibling_alerts: Vec<SiblingAlert>,
@@ -128,7 +128,7 @@ impl Shell for MockShell {
     }
 
     fn may_have_newer(&self, row: &Row<'_>) -> bool {
-        self.newest >= row.version.hlc
+        self.newest_value >= row.version.hlc
     }
 
     fn begin_rmw(&mut self, _: KeyRef<'_>, version: Version) -> bool {
@@ -149,7 +149,7 @@ impl Shell for MockShell {
     }
 
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
-        self.applies.push((ticket, Record::from_row(row)));
+        self.row_batch.push((ticket, Record::from_row(row)));
     }
 
     fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
@@ -157,7 +157,7 @@ impl Shell for MockShell {
     }
 
     fn is_complete(&self, _: Slot) -> bool {
-        !self.is_incomplete
+        !self.has_lost_rows
     }
 
     fn store_hint(&mut self, target: NodeId, _key: KeyRef<'_>, missed: Version) {
@@ -173,8 +173,8 @@ impl Shell for MockShell {
     }
 
     fn read(&mut self, ticket: Ticket, _key: KeyRef<'_>) -> Option<Record> {
-        if let (Ticket::Versions(_), Some(versions)) = (ticket, &self.versions) {
-            return Some(versions.clone());
+        if let (Ticket::Versions(_), Some(record_without_value)) = (ticket, &self.record_without_value) {
+            return Some(record_without_value.clone());
         }
         if self.record.is_none() {
             self.disk_reads.push(ticket);
@@ -190,7 +190,7 @@ impl Shell for MockShell {
         self.counts.push((ticket, slots.clone()));
     }
 
-    fn set_flush_version(&mut self, ticket: Ticket, databases: Databases, version: Version) {
+    fn set_flush_version(&mut self, ticket: Ticket, databases: DatabaseRange, version: Version) {
         self.flushes.push((ticket, databases, version));
     }
 
@@ -206,7 +206,7 @@ impl Shell for MockShell {
 
     fn unlock(&mut self, key_hash: u64) {
         match self.locks.get_mut(&key_hash).expect("only a held lock is released").release() {
-            Some(op) => self.granted.push((op, key_hash)),
+            Some(op) => self.granted_locks.push((op, key_hash)),
             None => drop(self.locks.remove(&key_hash)),
         }
     }
@@ -229,17 +229,17 @@ struct Harness {
     clock: Arc<HybridClock>,
     key: String,
     replicas: Vec<NodeId>,
-    tags: u64,
+    last_tag: u64,
 }
 
 impl Harness {
     /// Three nodes, and a key of which node 1 is the first replica.
     fn new() -> Harness {
-        Harness::with(3, |replicas| replicas[0] == NodeId(1))
+        Harness::with_nodes(3, |replicas| replicas[0] == NodeId(1))
     }
 
     /// `nodes` nodes, and a key whose preference list satisfies `is_suitable`.
-    fn with(nodes: u64, is_suitable: impl Fn(&[NodeId]) -> bool) -> Harness {
+    fn with_nodes(nodes: u64, is_suitable: impl Fn(&[NodeId]) -> bool) -> Harness {
         let member = |id| RingMember::new(NodeId(id), 16);
         let ring = Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), 3));
         let clock = Arc::new(HybridClock::default());
@@ -251,17 +251,17 @@ impl Harness {
         let key = key.expect("some key has a suitable preference list");
         let replicas = replicas_of(&key);
         let mut shell = MockShell { record: Some(Record::ABSENT), ..MockShell::default() };
-        let now = Now { mono: MonoMicros(1_000_000), wall: WALL };
+        let now = Now { mono: MonoMicros(1_000_000), wall: WALL_CLOCK };
         (2..=nodes).for_each(|peer| core.peer_up(&mut shell, NodeId(peer)));
         // Pretend that the peers connected long ago.
         core.env.peers.hint_holders = HintHolders::default();
         core.env.peers.settled_at = Some(MonoMicros(0));
-        Harness { core, shell, now, clock, key, replicas, tags: 0 }
+        Harness { core, shell, now, clock, key, replicas, last_tag: 0 }
     }
 
     fn tag(&mut self) -> Tag {
-        self.tags += 1;
-        Tag(self.tags)
+        self.last_tag += 1;
+        Tag(self.last_tag)
     }
 
     fn read(&mut self, level: Consistency) -> Tag {
@@ -294,7 +294,7 @@ impl Harness {
     /// [`REQUESTED_AT`] and became unresponsive.
     fn receive_rmw(&mut self, node: u64, rmw: Rmw<'_>, levels: impl Into<Levels>, is_failover: bool) {
         let (key, deadline) = (KeyRef::new(0, self.key.as_bytes()), self.now.wall);
-        let (request, requested_at, levels) = (FORWARDED, REQUESTED_AT, levels.into());
+        let (request, requested_at, levels) = (PEER_REQUEST_ID, REQUESTED_AT, levels.into());
         let former_primary = is_failover.then_some(NodeId(3));
         let (replicas, _) = self.core.env.rmw_replicas(key, &rmw, levels);
         let forward =
@@ -359,32 +359,32 @@ impl Harness {
     }
 
     /// Commits this node's batch, or fails it unless `is_stored`.
-    fn commit(&mut self, is_stored: bool) {
-        let applies = std::mem::take(&mut self.shell.applies);
+    fn commit_batch(&mut self, is_stored: bool) {
+        let row_batch = std::mem::take(&mut self.shell.row_batch);
         for (ticket, key, value) in std::mem::take(&mut self.shell.log_batch) {
             match value {
                 Some(value) if is_stored => drop(self.shell.log.insert(key, value)),
                 None if is_stored => drop(self.shell.log.remove(&key)),
                 _ => {}
             }
-            self.core.applied(
+            self.core.on_applied(
                 &mut self.shell,
                 self.now,
                 ticket,
                 is_stored.then_some(()).ok_or(Reason::Storage),
             );
         }
-        for (ticket, rows) in applies {
+        for (ticket, rows) in row_batch {
             if let Some(record) = self.shell.record.as_mut().filter(|_| is_stored) {
                 *record = record.merge(&rows);
             }
             let is_superseded =
                 rows.register().is_some_and(|string| string.version.hlc <= self.shell.newest_rmw);
             if is_stored && is_superseded {
-                self.core.applied_superseded(&mut self.shell, self.now, ticket);
+                self.core.on_applied_superseded(&mut self.shell, self.now, ticket);
                 continue;
             }
-            self.core.applied(
+            self.core.on_applied(
                 &mut self.shell,
                 self.now,
                 ticket,
@@ -393,13 +393,13 @@ impl Harness {
         }
     }
 
-    fn wait(&mut self, ms: u64) {
+    fn advance_ms(&mut self, ms: u64) {
         self.now.mono = self.now.mono + Duration::from_millis(ms);
         self.now.wall = UnixMillis(self.now.wall.0 + ms);
         self.core.tick(&mut self.shell, self.now);
     }
 
-    fn down(&mut self, node: u64) {
+    fn disconnect(&mut self, node: u64) {
         self.core.peer_down(&mut self.shell, self.now, NodeId(node));
     }
 

@@ -43,8 +43,8 @@ fn a_newer_remote_row_is_stored_locally_before_the_reply() {
     assert!(matches!(harness.requests(other)[0].1, Message::Read { .. }));
     harness.serve(other, &value(2, b"new"));
     assert!(harness.is_pending(tag));
-    assert_eq!(harness.shell.applies[0].1, value(2, b"new"));
-    harness.commit(true);
+    assert_eq!(harness.shell.row_batch[0].1, value(2, b"new"));
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Record(value(2, b"new")));
     // The third replica was not contacted, and is repaired in the background.
     let third = if other == 2 { 3 } else { 2 };
@@ -59,7 +59,7 @@ fn a_newer_remote_row_is_stored_locally_before_the_reply() {
 
 #[test]
 fn large_records_are_compared_for_a_while_before_they_are_fetched() {
-    for arrives in [true, false] {
+    for row_arrives in [true, false] {
         let (old, new) = (value(1, &[1; 99_999]), value(2, &[2; 99_999]));
         let mut harness = Harness::new();
         harness.shell.record = Some(old);
@@ -72,18 +72,18 @@ fn large_records_are_compared_for_a_while_before_they_are_fetched() {
             harness.serve(2, &new);
         }
         assert!(harness.is_pending(tag));
-        if arrives {
+        if row_arrives {
             // The row was in flight to this node and has now arrived.
             harness.shell.record = Some(new.clone());
-            harness.wait(11);
+            harness.advance_ms(11);
         } else {
-            harness.wait(11);
+            harness.advance_ms(11);
             harness.serve(2, &new);
-            harness.wait(11);
+            harness.advance_ms(11);
             assert!(matches!(harness.requests(2)[0].1, Message::Read { .. }));
         }
         harness.serve(2, &new);
-        harness.commit(true);
+        harness.commit_batch(true);
         assert_eq!(harness.outcome(tag), Outcome::Record(new));
     }
 }
@@ -141,7 +141,7 @@ fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
             }
         }
     }
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Record(current));
 }
 
@@ -171,7 +171,7 @@ fn a_replica_that_dies_before_its_repair_is_replaced() {
     harness.serve(other, &Record::ABSENT);
     harness.serve(other, &Record::ABSENT);
     harness.shell.sent.retain(|sent| sent.to != NodeId(third));
-    harness.down(other);
+    harness.disconnect(other);
     assert!(harness.is_pending(tag));
     harness.serve(third, &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Record(value(2, b"new")));
@@ -184,9 +184,9 @@ fn a_slow_read_is_hedged_to_another_replica() {
     let tag = harness.read(QUORUM);
     let first = harness.shell.sent[0].to.0;
     let third = if first == 2 { 3 } else { 2 };
-    harness.wait(49);
+    harness.advance_ms(49);
     assert!(harness.requests(third).is_empty());
-    harness.wait(1);
+    harness.advance_ms(1);
     assert_eq!(harness.core.statistics().speculative_retries, 1);
     harness.serve(third, &value(1, b"v"));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
@@ -206,7 +206,7 @@ fn the_hedge_delay_follows_the_latency_of_peers() {
     }
     assert!((300..400).contains(&harness.core.env.latency.p99().unwrap()));
     harness.read(QUORUM);
-    harness.wait(2);
+    harness.advance_ms(2);
     assert_eq!(harness.core.statistics().speculative_retries, 1);
 }
 
@@ -217,14 +217,14 @@ fn a_failed_replica_is_replaced_immediately_until_none_remains() {
     let tag = harness.read(QUORUM);
     let first = harness.shell.sent[0].to.0;
     let third = if first == 2 { 3 } else { 2 };
-    harness.down(first);
+    harness.disconnect(first);
     harness.reject(third);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
 }
 
 #[test]
 fn a_read_on_a_node_without_the_key_takes_one_record_and_one_digest() {
-    let mut harness = Harness::with(6, |replicas| !replicas.contains(&NodeId(1)));
+    let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
     let tag = harness.read(QUORUM);
     let replicas = harness.replicas.clone();
     let (first, second) = (replicas[0].0, replicas[1].0);
@@ -237,11 +237,11 @@ fn a_read_on_a_node_without_the_key_takes_one_record_and_one_digest() {
 
 #[test]
 fn when_the_only_record_is_late_another_is_fetched() {
-    let mut harness = Harness::with(6, |replicas| !replicas.contains(&NodeId(1)));
+    let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
     let tag = harness.read(QUORUM);
     let replicas = harness.replicas.clone();
     harness.serve(replicas[1].0, &value(1, b"v"));
-    harness.wait(50);
+    harness.advance_ms(50);
     assert!(matches!(harness.requests(replicas[2].0)[0].1, Message::Read { .. }));
     harness.serve(replicas[2].0, &value(1, b"v"));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
@@ -253,9 +253,9 @@ fn a_read_waits_for_the_disk_and_uses_a_peer_if_the_store_fails() {
     harness.shell.record = None;
     let (first, second) = (harness.read(ONE), harness.read(ONE));
     let tickets = std::mem::take(&mut harness.shell.disk_reads);
-    harness.core.local_record(&mut harness.shell, harness.now, tickets[0], Some(value(1, b"v")));
+    harness.core.on_local_record(&mut harness.shell, harness.now, tickets[0], Some(value(1, b"v")));
     assert_eq!(harness.outcome(first), Outcome::Record(value(1, b"v")));
-    harness.core.local_record(&mut harness.shell, harness.now, tickets[1], None);
+    harness.core.on_local_record(&mut harness.shell, harness.now, tickets[1], None);
     let other = harness.shell.sent[0].to.0;
     harness.serve(other, &value(2, b"w"));
     assert_eq!(harness.outcome(second), Outcome::Record(value(2, b"w")));
@@ -266,13 +266,13 @@ fn if_digests_agree_before_the_local_read_ends_one_peer_sends_the_record() {
     let mut harness = Harness::new();
     harness.shell.record = None;
     let tag = harness.read(QUORUM);
-    harness.wait(100);
+    harness.advance_ms(100);
     harness.serve(2, &value(1, b"v"));
     harness.serve(3, &value(1, b"v"));
     let records = [2, 3].map(|node| harness.requests(node).len());
     assert_eq!(records.iter().sum::<usize>(), 1, "{records:?}");
     let ticket = harness.shell.disk_reads.remove(0);
-    harness.core.local_record(&mut harness.shell, harness.now, ticket, Some(value(1, b"v")));
+    harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(value(1, b"v")));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
 }
 
@@ -284,7 +284,7 @@ fn a_read_at_level_all_waits_for_and_repairs_every_replica() {
     harness.serve(2, &value(1, b"v"));
     harness.serve(3, &value(2, b"w"));
     harness.serve(3, &value(2, b"w"));
-    harness.commit(true);
+    harness.commit_batch(true);
     assert!(harness.is_pending(tag));
     harness.serve(2, &value(1, b"v"));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(2, b"w")));
@@ -297,14 +297,14 @@ fn an_unresponsive_replica_does_not_increase_the_hedge_delay() {
     let (unresponsive, other) = (harness.replicas[1].0, harness.replicas[2].0);
     for _ in 0..200 {
         let tag = harness.read(QUORUM);
-        harness.wait(1);
+        harness.advance_ms(1);
         harness.serve(unresponsive, &value(1, b"v"));
         assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
     }
     // From here on, every read is hedged to the other replica, and the delay does not grow.
     for _ in 0..1_000 {
         let tag = harness.read(QUORUM);
-        harness.wait(3);
+        harness.advance_ms(3);
         harness.serve(other, &value(1, b"v"));
         assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
     }
@@ -315,7 +315,7 @@ fn reads_end_at_their_deadline() {
     let mut harness = Harness::new();
     let tag = harness.read(QUORUM);
     assert!(harness.core.next_deadline().is_some());
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
     assert_eq!(harness.core.in_flight(), 0);
 }
@@ -332,17 +332,17 @@ fn a_cluster_that_has_not_bootstrapped_is_unavailable() {
 fn an_inspection_reports_the_record_of_each_replica() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"v"));
-    harness.down(3);
+    harness.disconnect(3);
     let tag = harness.tag();
     let name = harness.key.clone();
-    harness.core.replicas(&mut harness.shell, harness.now, tag, KeyRef::new(0, name.as_bytes()));
+    harness.core.inspect_replicas(&mut harness.shell, harness.now, tag, KeyRef::new(0, name.as_bytes()));
     harness.serve(2, &value(2, b"w"));
     let Outcome::Replicas(replicas) = harness.outcome(tag) else { panic!("not an inspection") };
     let state_of = |node| replicas.iter().find(|(id, _)| *id == NodeId(node)).unwrap().1.clone();
     assert_eq!(state_of(1), ReplicaState::Record(value(1, b"v")));
     assert_eq!(state_of(2), ReplicaState::Record(value(2, b"w")));
     assert_eq!(state_of(3), ReplicaState::Unresponsive);
-    assert!(harness.shell.applies.is_empty() && harness.requests(2).is_empty());
+    assert!(harness.shell.row_batch.is_empty() && harness.requests(2).is_empty());
 }
 
 #[test]
@@ -357,7 +357,7 @@ fn a_duplicate_digest_does_not_replace_the_requested_record() {
     let duplicate = Message::DigestReply { request, digest: newer.digest() };
     harness.core.receive(&mut harness.shell, harness.now, peer, LINK, duplicate);
     harness.serve(peer.0, &newer);
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Record(newer));
 }
 
@@ -365,7 +365,7 @@ fn a_duplicate_digest_does_not_replace_the_requested_record() {
 fn non_replica_coordinators_spread_their_reads_over_all_replicas() {
     let mut read_from = BTreeMap::new();
     for actor in 0..24 {
-        let mut harness = Harness::with(5, |replicas| !replicas.contains(&NodeId(1)));
+        let mut harness = Harness::with_nodes(5, |replicas| !replicas.contains(&NodeId(1)));
         harness.core.env.config.actor = crate::actor::Actor::new(actor);
         harness.read(QUORUM);
         assert_eq!(harness.shell.sent.len(), 2);
@@ -383,7 +383,7 @@ fn read_during_writes(before: Record, after: Record, lagging: &Record) -> Outcom
     let tag = harness.read(QUORUM);
     let other = harness.shell.sent[0].to.0;
     harness.shell.record = Some(after);
-    for _digest_record_and_repair in 0..3 {
+    for _round in 0..3 {
         harness.serve(other, lagging);
     }
     harness.outcome(tag)

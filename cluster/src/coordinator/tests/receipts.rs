@@ -9,7 +9,7 @@ use crate::message::Message;
 use crate::node::NodeId;
 use crate::receipt::{LedgerId, LedgerRange, Receipt};
 use crate::rmw::{Rmw, RmwReply, put_command};
-use crate::topology::Databases;
+use crate::topology::DatabaseRange;
 
 const INCREMENT: Rmw<'static> = Rmw::Add { delta: 1 };
 
@@ -21,13 +21,13 @@ impl Harness {
 
     /// The current acknowledgment count of the write `tag`, and whether it is final.
     #[track_caller]
-    pub(super) fn replicated(&self, tag: Tag) -> (u8, bool) {
-        let receipt = self.core.refresh(self.receipt(tag).expect("a write has a receipt"));
+    pub(super) fn ack_state(&self, tag: Tag) -> (u8, bool) {
+        let receipt = self.core.refresh_receipt(self.receipt(tag).expect("a write has a receipt"));
         (receipt.acked, receipt.pending.is_none())
     }
 
     /// `node` acknowledges the oldest row that it was sent.
-    fn acknowledges(&mut self, node: u64) {
+    fn acknowledge_row(&mut self, node: u64) {
         self.reply(node, |_, request| Message::Applied { request });
     }
 
@@ -38,7 +38,7 @@ impl Harness {
     }
 
     /// `node` replies to every request of a transaction as a healthy participant does.
-    fn participates(&mut self, node: u64) {
+    fn reply_as_participant(&mut self, node: u64) {
         let is_request =
             |message: &Message<'_>| matches!(message, Message::Prepare { .. } | Message::Paxos { .. });
         while self.requests(node).first().is_some_and(|(_, message)| is_request(message)) {
@@ -46,7 +46,7 @@ impl Harness {
                 Message::Prepare { .. } => Message::Prepared { request },
                 _ => Message::Voted { request, reply: COMMITTED },
             });
-            self.commit(true);
+            self.commit_batch(true);
         }
     }
 }
@@ -55,22 +55,22 @@ impl Harness {
 fn each_write_keeps_its_own_count_until_the_deadline() {
     let mut harness = Harness::new();
     let (first, second) = (harness.set(b"1", ONE), harness.set(b"2", ONE));
-    harness.commit(true);
-    assert_eq!(harness.replicated(first), (1, false));
-    [2, 2, 3].into_iter().for_each(|node| harness.acknowledges(node));
-    assert_eq!((harness.replicated(first), harness.replicated(second)), ((3, true), (2, false)));
-    harness.wait(2_000);
-    assert_eq!((harness.replicated(first), harness.replicated(second)), ((3, true), (2, true)));
+    harness.commit_batch(true);
+    assert_eq!(harness.ack_state(first), (1, false));
+    [2, 2, 3].into_iter().for_each(|node| harness.acknowledge_row(node));
+    assert_eq!((harness.ack_state(first), harness.ack_state(second)), ((3, true), (2, false)));
+    harness.advance_ms(2_000);
+    assert_eq!((harness.ack_state(first), harness.ack_state(second)), ((3, true), (2, true)));
 }
 
 #[test]
 fn a_write_that_timed_out_counts_its_acks_and_a_rejected_one_has_no_receipt() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", ALL);
-    harness.commit(true);
-    harness.wait(2_000);
-    assert_eq!((harness.outcome(tag), harness.replicated(tag)), (timeout(3, 1), (1, true)));
-    harness.down(2);
+    harness.commit_batch(true);
+    harness.advance_ms(2_000);
+    assert_eq!((harness.outcome(tag), harness.ack_state(tag)), (timeout(3, 1), (1, true)));
+    harness.disconnect(2);
     let tag = harness.set(b"v", ALL);
     assert_eq!(harness.receipt(tag), None);
 }
@@ -87,70 +87,70 @@ fn the_members_of_a_group_share_its_count() {
     let mut harness = Harness::new();
     let tags = [b"a", b"b", b"c"].map(|member| harness.add_member(member));
     for _ in 0..2 {
-        harness.acknowledges(2);
-        harness.commit(true);
+        harness.acknowledge_row(2);
+        harness.commit_batch(true);
         harness.deliver_granted_locks();
     }
-    assert_eq!(tags.map(|tag| harness.replicated(tag)), [(2, false); 3]);
-    harness.acknowledges(3);
-    assert_eq!(tags.map(|tag| harness.replicated(tag)), [(3, true), (2, false), (2, false)]);
-    harness.acknowledges(3);
-    assert_eq!(tags.map(|tag| harness.replicated(tag)), [(3, true); 3]);
+    assert_eq!(tags.map(|tag| harness.ack_state(tag)), [(2, false); 3]);
+    harness.acknowledge_row(3);
+    assert_eq!(tags.map(|tag| harness.ack_state(tag)), [(3, true), (2, false), (2, false)]);
+    harness.acknowledge_row(3);
+    assert_eq!(tags.map(|tag| harness.ack_state(tag)), [(3, true); 3]);
 }
 
 #[test]
 fn a_primary_sends_the_receipt_with_its_reply() {
     let mut harness = Harness::new();
     harness.forward_from(2, INCREMENT, (QUORUM, QUORUM));
-    harness.acknowledges(2);
-    harness.commit(true);
+    harness.acknowledge_row(2);
+    harness.commit_batch(true);
     let [Message::RmwResult { receipt: Some(receipt), .. }] = harness.responses()[..] else {
         panic!("{:?}", harness.responses());
     };
     assert_eq!(receipt.acked, 2);
-    harness.acknowledges(3);
-    assert_eq!(harness.core.refresh(receipt), Receipt::finalized(3));
+    harness.acknowledge_row(3);
+    assert_eq!(harness.core.refresh_receipt(receipt), Receipt::finalized(3));
 
     let range = receipt.pending.unwrap();
     let ledger = LedgerId { process: range.ledger.process + 1, ..range.ledger };
     let before_restart = Receipt { pending: Some(LedgerRange { ledger, ..range }), ..receipt };
-    assert_eq!(harness.core.refresh(before_restart), Receipt::finalized(2));
+    assert_eq!(harness.core.refresh_receipt(before_restart), Receipt::finalized(2));
 }
 
 #[test]
 fn a_forwarded_write_has_the_receipt_of_its_primary_or_counts_no_replica() {
-    let mut harness = Harness::with(3, |replicas| replicas[0] == NodeId(2));
+    let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(2));
     let (answered, lost) = (harness.rmw(&INCREMENT, (ONE, ONE)), harness.rmw(&INCREMENT, (ONE, ONE)));
     let (result, receipt) = (Ok(RmwReply::Integer(1)), Some(Receipt::finalized(2)));
     harness.reply(2, |_, request| Message::RmwResult { request, receipt, result });
-    harness.down(2);
+    harness.disconnect(2);
     assert_eq!((harness.receipt(answered), harness.receipt(lost)), (receipt, Some(Receipt::UNKNOWN)));
 }
 
 #[test]
 fn a_transaction_counts_the_replicas_that_have_applied_it() {
     let mut harness = Harness::new();
-    let tag = harness.commit_all(harness.two_writes(&Record::ABSENT), None);
-    harness.participates(2);
-    assert_eq!(harness.replicated(tag), (2, false));
-    harness.prepares(3);
-    assert_eq!(harness.replicated(tag), (2, false), "an intent is not a row");
-    harness.participates(3);
-    assert_eq!(harness.replicated(tag), (3, true));
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    harness.reply_as_participant(2);
+    assert_eq!(harness.ack_state(tag), (2, false));
+    harness.reply_prepared(3);
+    assert_eq!(harness.ack_state(tag), (2, false), "an intent is not a row");
+    harness.reply_as_participant(3);
+    assert_eq!(harness.ack_state(tag), (3, true));
 }
 
 #[test]
 fn a_flush_counts_every_member_without_the_flush_version_as_a_missing_replica() {
-    let mut harness = Harness::with(5, |_| true);
+    let mut harness = Harness::with_nodes(5, |_| true);
     let tag = harness.tag();
-    harness.core.flush(&mut harness.shell, harness.now, tag, Databases::one(0), QUORUM);
+    harness.core.flush(&mut harness.shell, harness.now, tag, DatabaseRange::single(0), QUORUM);
     for node in 2..=5 {
         harness.reply(node, |_, request| Message::ClockReply { request, clock: Hlc::ZERO });
     }
     let (ticket, ..) = harness.shell.flushes[0];
-    harness.core.applied(&mut harness.shell, harness.now, ticket, Ok(()));
+    harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
     (2..=4).for_each(|node| harness.reply(node, |_, request| Message::Flushed { request }));
-    assert_eq!(harness.replicated(tag), (2, false));
+    assert_eq!(harness.ack_state(tag), (2, false));
     harness.reply(5, |_, request| Message::Flushed { request });
-    assert_eq!(harness.replicated(tag), (3, true));
+    assert_eq!(harness.ack_state(tag), (3, true));
 }

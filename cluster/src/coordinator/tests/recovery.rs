@@ -9,7 +9,7 @@ use super::{Harness, ONE, QUORUM, timeout};
 use crate::actor::Actor;
 use crate::control::{JobResult, StorageJob};
 use crate::coordinator::TransactionTable;
-use crate::level::{Level, Quorums};
+use crate::level::{Level, QuorumMode};
 use crate::message::{Levels, Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
@@ -18,11 +18,11 @@ use crate::tombstone_gc::retention::RowHolder;
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Vote};
 use crate::transaction::{Intent, TransactionId};
 
-const FIRST: Ballot = Ballot { round: 1, node: 1 };
-const COORDINATORS_VOTE: Vote = Vote { ballot: Ballot::ZERO, decision: Decision::Commit };
+const FIRST_BALLOT: Ballot = Ballot { round: 1, node: 1 };
+const COORDINATOR_VOTE: Vote = Vote { ballot: Ballot::ZERO, decision: Decision::Commit };
 
 /// This node has prepared transaction 5 of node 2, which writes the harness's key.
-fn prepared() -> Harness {
+fn prepared_harness() -> Harness {
     let mut harness = Harness::new();
     harness.prepare_keys(5, &[&harness.key.clone()]);
     harness
@@ -42,13 +42,21 @@ impl Harness {
     /// Runs a recovery in which this node and node 3 reach `decision`. Node 3 reports the earlier vote
     /// `accepted`.
     #[track_caller]
-    fn decide_with_third(&mut self, accepted: Option<Vote>, decision: Decision) {
-        self.commit(true);
-        self.votes(3, PaxosRequest::Promise(FIRST), PaxosReply::Promised { ballot: FIRST, accepted });
-        self.commit(true);
-        self.votes(3, PaxosRequest::Accept(Vote { ballot: FIRST, decision }), PaxosReply::Accepted(FIRST));
-        self.commit(true);
-        self.votes(3, PaxosRequest::Decide(decision), PaxosReply::Decided(decision));
+    fn decide_with_node_3(&mut self, accepted: Option<Vote>, decision: Decision) {
+        self.commit_batch(true);
+        self.reply_to_paxos(
+            3,
+            PaxosRequest::Promise(FIRST_BALLOT),
+            PaxosReply::Promised { ballot: FIRST_BALLOT, accepted },
+        );
+        self.commit_batch(true);
+        self.reply_to_paxos(
+            3,
+            PaxosRequest::Accept(Vote { ballot: FIRST_BALLOT, decision }),
+            PaxosReply::Accepted(FIRST_BALLOT),
+        );
+        self.commit_batch(true);
+        self.reply_to_paxos(3, PaxosRequest::Decide(decision), PaxosReply::Decided(decision));
     }
 
     fn has_applied(&self) -> bool {
@@ -73,24 +81,24 @@ impl Harness {
 
 #[test]
 fn when_the_coordinator_dies_the_votes_of_a_majority_decide_within_a_tick() {
-    for (accepted, decision) in [(None, Decision::Abort), (Some(COORDINATORS_VOTE), Decision::Commit)] {
-        let mut harness = prepared();
-        harness.down(2);
-        harness.wait(1);
-        harness.decide_with_third(accepted, decision);
+    for (accepted, decision) in [(None, Decision::Abort), (Some(COORDINATOR_VOTE), Decision::Commit)] {
+        let mut harness = prepared_harness();
+        harness.disconnect(2);
+        harness.advance_ms(1);
+        harness.decide_with_node_3(accepted, decision);
         assert_eq!(harness.has_applied(), decision == Decision::Commit);
         assert!(harness.shell.locks.is_empty());
         assert_eq!(harness.shell.hints.len(), if harness.has_applied() { 2 } else { 0 });
 
-        harness.wait(10_000);
+        harness.advance_ms(10_000);
         assert!(
             harness.requests(3).is_empty() && !harness.shell.log.is_empty(),
             "node 2 does not know the decision"
         );
         harness.core.peer_up(&mut harness.shell, NodeId(2));
-        harness.wait(20);
+        harness.advance_ms(20);
         for node in [2, 3] {
-            harness.votes(node, PaxosRequest::Decide(decision), PaxosReply::Decided(decision));
+            harness.reply_to_paxos(node, PaxosRequest::Decide(decision), PaxosReply::Decided(decision));
         }
         harness.assert_clean();
     }
@@ -104,71 +112,80 @@ fn the_record_of_an_abort_is_kept_while_a_coordinator_outside_the_ring_may_still
     members.nodes.push(NodeId(9));
     let (id, started_at) = (TransactionId(Version { hlc: Hlc(5), node: 9 }), Hlc(5));
     let (members, parts) = (Some(members), vec![part(&harness.key, &Record::ABSENT, true)]);
-    let bytes = Intent { id, started_at, total_bytes: 0, quorums: Quorums::Strict, members, parts }.encode();
+    let bytes =
+        Intent { id, started_at, total_bytes: 0, quorum_mode: QuorumMode::Strict, members, parts }.encode();
     harness.receive_from(9, Message::Prepare { request: RequestId(5), bytes: &bytes });
-    harness.commit(true);
-    harness.wait(20);
+    harness.commit_batch(true);
+    harness.advance_ms(20);
     let (step, aborted) = (PaxosRequest::Decide(Decision::Abort), PaxosReply::Decided(Decision::Abort));
-    harness.votes(2, PaxosRequest::Promise(FIRST), PaxosReply::Promised { ballot: FIRST, accepted: None });
-    harness.commit(true);
-    harness.commit(true);
-    harness.votes(
+    harness.reply_to_paxos(
         2,
-        PaxosRequest::Accept(Vote { ballot: FIRST, decision: Decision::Abort }),
-        PaxosReply::Accepted(FIRST),
+        PaxosRequest::Promise(FIRST_BALLOT),
+        PaxosReply::Promised { ballot: FIRST_BALLOT, accepted: None },
     );
-    harness.commit(true);
-    harness.votes(3, PaxosRequest::Promise(FIRST), PaxosReply::Promised { ballot: FIRST, accepted: None });
-    [2, 3].into_iter().for_each(|node| harness.votes(node, step, aborted));
-    harness.wait(10_000);
-    harness.commit(true);
+    harness.commit_batch(true);
+    harness.commit_batch(true);
+    harness.reply_to_paxos(
+        2,
+        PaxosRequest::Accept(Vote { ballot: FIRST_BALLOT, decision: Decision::Abort }),
+        PaxosReply::Accepted(FIRST_BALLOT),
+    );
+    harness.commit_batch(true);
+    harness.reply_to_paxos(
+        3,
+        PaxosRequest::Promise(FIRST_BALLOT),
+        PaxosReply::Promised { ballot: FIRST_BALLOT, accepted: None },
+    );
+    [2, 3].into_iter().for_each(|node| harness.reply_to_paxos(node, step, aborted));
+    harness.advance_ms(10_000);
+    harness.commit_batch(true);
     assert!(!harness.shell.log.is_empty(), "node 9 does not know the decision");
-    harness.wait(30_000);
-    [2, 3].into_iter().for_each(|node| harness.votes(node, step, aborted));
+    harness.advance_ms(30_000);
+    [2, 3].into_iter().for_each(|node| harness.reply_to_paxos(node, step, aborted));
     harness.assert_clean();
 }
 
 #[test]
 fn a_coordinator_that_was_paused_beyond_its_timeout_does_not_propose() {
     let mut harness = Harness::new();
-    let tag = harness.commit_all(harness.two_writes(&Record::ABSENT), None);
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.now.mono = harness.now.mono + std::time::Duration::from_secs(60);
-    harness.prepares(2);
+    harness.reply_prepared(2);
     assert!(matches!(harness.outcome(tag), Outcome::Stale { .. }));
 }
 
 #[test]
 fn an_intent_survives_a_restart_and_any_timeout() {
-    let mut harness = prepared().restarted();
-    harness.down(2);
-    harness.down(3);
-    harness.wait(3_600_000);
+    let mut harness = prepared_harness().restarted();
+    harness.disconnect(2);
+    harness.disconnect(3);
+    harness.advance_ms(3_600_000);
     harness.core.peer_up(&mut harness.shell, NodeId(3));
     harness.receive_prepare(6, vec![part(&harness.key, &Record::ABSENT, true)]);
     assert_eq!(harness.responses(), [Message::Failed { request: RequestId(6), reason: Reason::InDoubt }]);
     let levels = Levels::from((QUORUM, QUORUM));
     let tag = harness.rmw(&Rmw::Add { delta: 1 }, levels);
     assert_eq!(harness.outcome(tag), Outcome::Failed(Failure::InDoubt));
-    harness.wait(20);
-    harness.decide_with_third(Some(COORDINATORS_VOTE), Decision::Commit);
+    harness.advance_ms(20);
+    harness.decide_with_node_3(Some(COORDINATOR_VOTE), Decision::Commit);
     assert!(harness.has_applied());
 }
 
 #[test]
 fn promises_and_votes_survive_a_restart() {
-    let mut harness = prepared();
+    let mut harness = prepared_harness();
     let ballot = Ballot { round: 4, node: 3 };
-    harness.paxos_from(2, 5, PaxosRequest::Commit { is_decisive: false });
-    harness.commit(true);
-    harness.paxos_from(3, 5, PaxosRequest::Promise(ballot));
-    harness.commit(true);
+    harness.receive_paxos(2, 5, PaxosRequest::Commit { is_decisive: false });
+    harness.commit_batch(true);
+    harness.receive_paxos(3, 5, PaxosRequest::Promise(ballot));
+    harness.commit_batch(true);
     let mut harness = harness.restarted();
-    harness.paxos_from(2, 5, PaxosRequest::Promise(Ballot { round: 3, node: 2 }));
+    harness.receive_paxos(2, 5, PaxosRequest::Promise(Ballot { round: 3, node: 2 }));
     assert_eq!(harness.last_vote(), PaxosReply::Rejected(ballot));
     let ballot = ballot.next(2);
-    harness.paxos_from(2, 5, PaxosRequest::Promise(ballot));
-    harness.commit(true);
-    assert_eq!(harness.last_vote(), PaxosReply::Promised { ballot, accepted: Some(COORDINATORS_VOTE) });
+    harness.receive_paxos(2, 5, PaxosRequest::Promise(ballot));
+    harness.commit_batch(true);
+    assert_eq!(harness.last_vote(), PaxosReply::Promised { ballot, accepted: Some(COORDINATOR_VOTE) });
 }
 
 #[test]
@@ -178,7 +195,7 @@ fn a_partially_written_intent_is_deleted_after_a_restart() {
     parts[0].rows = super::value(super::REQUESTED_AT.0, &vec![7; 3 << 20]);
     harness.receive_prepare(5, parts);
     harness.shell.log_batch.pop();
-    harness.commit(true);
+    harness.commit_batch(true);
     let mut harness = harness.restarted();
     assert_eq!(harness.read_for_peer(QUORUM).len(), 1);
     harness.assert_clean();
@@ -187,46 +204,46 @@ fn a_partially_written_intent_is_deleted_after_a_restart() {
 #[test]
 fn an_acceptor_that_may_have_lost_its_votes_abstains() {
     let mut harness = Harness::new();
-    harness.shell.is_incomplete = true;
-    harness.paxos_from(3, 5, PaxosRequest::Promise(Ballot { round: 1, node: 3 }));
+    harness.shell.has_lost_rows = true;
+    harness.receive_paxos(3, 5, PaxosRequest::Promise(Ballot { round: 1, node: 3 }));
     assert_eq!(harness.last_vote(), PaxosReply::Abstained);
 }
 
 #[test]
 fn a_prepare_that_arrives_after_a_recovery_is_rejected() {
     let mut harness = Harness::new();
-    harness.paxos_from(3, 5, PaxosRequest::Decide(Decision::Abort));
-    harness.commit(true);
+    harness.receive_paxos(3, 5, PaxosRequest::Decide(Decision::Abort));
+    harness.commit_batch(true);
     harness.prepare_keys(5, &["a"]);
     assert_eq!(harness.responses()[1..], [Message::Failed { request: RequestId(5), reason: Reason::Busy }]);
     assert!(harness.shell.locks.is_empty());
 }
 
 #[test]
-fn a_coordinator_whose_voter_dies_commits_with_the_third_replica() {
+fn if_an_acceptor_dies_the_coordinator_commits_with_the_third_replica() {
     let mut harness = Harness::new();
-    let tag = harness.commit_all(harness.two_writes(&Record::ABSENT), None);
-    harness.prepares(2);
-    harness.commit(true);
-    harness.prepares(3);
-    harness.down(2);
-    harness.wait(1);
-    harness.decide_with_third(None, Decision::Commit);
-    harness.wait(10);
-    harness.votes(3, PaxosRequest::Decide(Decision::Commit), COMMITTED);
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    harness.reply_prepared(2);
+    harness.commit_batch(true);
+    harness.reply_prepared(3);
+    harness.disconnect(2);
+    harness.advance_ms(1);
+    harness.decide_with_node_3(None, Decision::Commit);
+    harness.advance_ms(10);
+    harness.reply_to_paxos(3, PaxosRequest::Decide(Decision::Commit), COMMITTED);
     assert_eq!(harness.outcome(tag), Outcome::Committed);
 }
 
 #[test]
 fn the_record_is_kept_for_a_participant_that_is_lost_after_it_has_prepared() {
     let mut harness = Harness::new();
-    let tag = harness.commit_all(harness.two_writes(&Record::ABSENT), None);
-    harness.prepares(3);
-    harness.down(3);
-    harness.prepares(2);
-    harness.commit(true);
-    harness.votes(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
-    harness.commit(true);
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    harness.reply_prepared(3);
+    harness.disconnect(3);
+    harness.reply_prepared(2);
+    harness.commit_batch(true);
+    harness.reply_to_paxos(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Committed);
     assert!(harness.requests(2).is_empty() && !harness.core.env.config.transactions.is_empty());
 }
@@ -234,12 +251,12 @@ fn the_record_is_kept_for_a_participant_that_is_lost_after_it_has_prepared() {
 #[test]
 fn a_coordinator_that_is_partitioned_after_its_vote_keeps_the_intent() {
     let mut harness = Harness::new();
-    harness.down(3);
-    let tag = harness.commit_all(harness.two_writes(&Record::ABSENT), None);
-    harness.prepares(2);
-    harness.commit(true);
-    harness.down(2);
-    harness.wait(2_000);
+    harness.disconnect(3);
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    harness.reply_prepared(2);
+    harness.commit_batch(true);
+    harness.disconnect(2);
+    harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
     assert!(!harness.has_applied() && harness.shell.log.len() == 2);
 }
@@ -247,35 +264,35 @@ fn a_coordinator_that_is_partitioned_after_its_vote_keeps_the_intent() {
 #[test]
 fn a_coordinator_does_not_vote_after_its_node_has_acknowledged_an_abort() {
     let mut harness = Harness::new();
-    let tag = harness.commit_all(harness.two_writes(&Record::ABSENT), None);
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     let Message::Prepare { bytes, .. } = harness.requests(2)[0].1 else { panic!("no prepare") };
     let transaction = crate::transaction::Intent::decode(bytes).unwrap().id;
     let step = PaxosRequest::Decide(Decision::Abort);
     harness.receive_from(2, Message::Paxos { request: RequestId(9), transaction, step, members: None });
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.receive_from(2, Message::Forget { transaction });
-    harness.prepares(2);
-    harness.commit_all(vec![], Some(harness.expect_stale(tag)));
+    harness.reply_prepared(2);
+    harness.commit_transaction(vec![], Some(harness.expect_stale(tag)));
     assert!(!harness.has_applied());
     harness.assert_clean();
 }
 
 #[test]
 fn a_quorum_read_waits_for_an_intent_and_a_read_at_one_does_not() {
-    let mut harness = prepared();
+    let mut harness = prepared_harness();
     assert_eq!(harness.read_for_peer(ONE).len(), 1);
     assert!(harness.read_for_peer(QUORUM).is_empty());
-    harness.paxos_from(2, 5, PaxosRequest::Decide(Decision::Commit));
-    harness.commit(true);
+    harness.receive_paxos(2, 5, PaxosRequest::Decide(Decision::Commit));
+    harness.commit_batch(true);
     assert!(matches!(&harness.responses()[1], Message::Found { record, .. } if !record.is_absent()));
 }
 
 #[test]
 fn without_fallbacks_an_intent_in_doubt_fails_sloppy_reads_too() {
     for level in [Level::strict(QUORUM), QUORUM.into()] {
-        let mut harness = prepared();
+        let mut harness = prepared_harness();
         harness.read_for_peer(level);
-        harness.wait(1_250);
+        harness.advance_ms(1_250);
         assert_eq!(harness.responses(), [Message::Failed { request: RequestId(8), reason: Reason::InDoubt }]);
     }
 }
@@ -283,36 +300,37 @@ fn without_fallbacks_an_intent_in_doubt_fails_sloppy_reads_too() {
 #[test]
 fn a_participant_with_a_small_part_waits_for_a_large_transaction() {
     let mut harness = Harness::new();
-    let (parts, quorums, members) =
-        (vec![part("small", &Record::ABSENT, true)], Quorums::Strict, Some(members()));
-    let intent = Intent { id: id(5), started_at: Hlc(5), total_bytes: 100 << 20, quorums, members, parts };
+    let (parts, quorum_mode, members) =
+        (vec![part("small", &Record::ABSENT, true)], QuorumMode::Strict, Some(members()));
+    let intent =
+        Intent { id: id(5), started_at: Hlc(5), total_bytes: 100 << 20, quorum_mode, members, parts };
     harness.receive_from(2, Message::Prepare { request: RequestId(5), bytes: &intent.encode() });
-    harness.commit(true);
-    harness.wait(5_000);
+    harness.commit_batch(true);
+    harness.advance_ms(5_000);
     assert!(harness.requests(3).is_empty() && harness.shell.log_batch.is_empty(), "no recovery has begun");
 }
 
 #[test]
 fn a_log_deletion_that_a_full_disk_rejects_is_retried() {
-    let mut harness = prepared();
+    let mut harness = prepared_harness();
     harness.receive_from(2, Message::Cancel { request: RequestId(5), transaction: id(5) });
-    harness.wait(50);
+    harness.advance_ms(50);
     let (ticket, ..) = harness.shell.log_batch.pop().unwrap();
-    harness.core.applied(&mut harness.shell, harness.now, ticket, Err(Reason::LOCAL_DISK_FULL));
-    harness.wait(50);
-    harness.commit(true);
+    harness.core.on_applied(&mut harness.shell, harness.now, ticket, Err(Reason::LOCAL_DISK_FULL));
+    harness.advance_ms(50);
+    harness.commit_batch(true);
     assert!(harness.shell.log.is_empty());
 }
 
 #[test]
 fn an_entry_with_a_partial_intent_persists_no_vote() {
-    let mut harness = prepared();
+    let mut harness = prepared_harness();
     // Only the second chunk is left.
     let (mut key, chunk) = harness.shell.log.pop_first().unwrap();
     *key.last_mut().unwrap() = 2;
     harness.shell.log.insert(key, chunk);
     let mut harness = harness.restarted();
-    harness.paxos_from(3, 5, PaxosRequest::Promise(Ballot { round: 1, node: 3 }));
+    harness.receive_paxos(3, 5, PaxosRequest::Promise(Ballot { round: 1, node: 3 }));
     assert!(harness.shell.log_batch.is_empty());
     assert!(matches!(harness.responses()[..], [Message::Failed { reason: Reason::Busy, .. }]));
 }
@@ -320,10 +338,10 @@ fn an_entry_with_a_partial_intent_persists_no_vote() {
 #[test]
 fn a_node_that_leaves_its_cluster_applies_committed_intents_and_discards_the_rest() {
     for is_committed in [true, false] {
-        let (mut harness, store) = (prepared(), Store::in_memory());
+        let (mut harness, store) = (prepared_harness(), Store::in_memory());
         if is_committed {
-            harness.paxos_from(2, 5, PaxosRequest::Decide(Decision::Commit));
-            harness.commit(true);
+            harness.receive_paxos(2, 5, PaxosRequest::Decide(Decision::Commit));
+            harness.commit_batch(true);
         }
         let mut batch = store.batch();
         harness.shell.log.iter().for_each(|(key, value)| batch.put_transaction_entry(key, Some(value)));
@@ -335,8 +353,8 @@ fn a_node_that_leaves_its_cluster_applies_committed_intents_and_discards_the_res
 }
 
 #[test]
-fn no_tombstone_is_purged_that_is_newer_than_the_rows_of_an_intent() {
-    let (harness, store) = (prepared(), Store::in_memory());
+fn tombstone_gc_keeps_tombstones_that_are_newer_than_the_rows_of_an_intent() {
+    let (harness, store) = (prepared_harness(), Store::in_memory());
     let local_node = RowHolder { node: NodeId(1), actor: Actor::new(11) };
     let oldest_retained = || {
         let (ring, clock) = (harness.core.env.ring.clone(), Hlc(u64::MAX));
@@ -361,9 +379,9 @@ fn no_tombstone_is_purged_that_is_newer_than_the_rows_of_an_intent() {
 
 #[test]
 fn a_fence_waits_for_intents_of_the_earlier_ring() {
-    let mut harness = prepared();
+    let mut harness = prepared_harness();
     harness.core.set_ring(Arc::clone(&harness.core.env.ring), 2);
-    harness.wait(1);
+    harness.advance_ms(1);
     assert!(!harness.core.fence(2, true));
     harness.receive_from(2, Message::Cancel { request: RequestId(5), transaction: id(5) });
     assert!(harness.core.fence(2, true));

@@ -5,13 +5,13 @@ use gyre_storage::{KeyRef, Record, Version};
 use super::rmw::SET_NX;
 use super::{Harness, QUORUM, timeout, value};
 use crate::coordinator::Tag;
-use crate::level::Quorums;
+use crate::level::QuorumMode;
 use crate::message::{CasMode, Message, Reason};
 use crate::outcome::Outcome;
 use crate::rmw::RmwReply;
 
 /// The mode and the row version of the only unanswered request to node 2, which must be a CAS.
-fn cas(harness: &Harness) -> (CasMode, Version) {
+fn pending_cas(harness: &Harness) -> (CasMode, Version) {
     match harness.requests(2)[..] {
         [(_, Message::Cas { mode, row, .. })] => (mode, row.version),
         ref other => panic!("{other:?}"),
@@ -23,31 +23,31 @@ fn reject(harness: &mut Harness) {
 }
 
 /// Starts a `SET NX` that node 2 rejects and node 3 never answers. Returns its tag and its row's version.
-fn in_doubt(harness: &mut Harness) -> (Tag, Version) {
+fn start_in_doubt_cas(harness: &mut Harness) -> (Tag, Version) {
     let tag = harness.rmw(&SET_NX, (QUORUM, QUORUM));
-    let (_, version) = cas(harness);
+    let (_, version) = pending_cas(harness);
     reject(harness);
-    harness.down(3);
+    harness.disconnect(3);
     (tag, version)
 }
 
 /// The result of validating a write of the key on this node.
 fn write_conflict(harness: &Harness) -> Option<Reason> {
     let key_hash = KeyRef::new(0, harness.key.as_bytes()).hash64();
-    harness.core.env.config.transactions.conflict(key_hash, true, Quorums::Strict, harness.now.mono)
+    harness.core.env.config.transactions.conflict(key_hash, true, QuorumMode::Strict, harness.now.mono)
 }
 
 #[test]
 fn the_same_row_is_proposed_again_before_any_other_write() {
     let mut harness = Harness::new();
-    let (tag, version) = in_doubt(&mut harness);
+    let (tag, version) = start_in_doubt_cas(&mut harness);
     assert!(harness.shell.locks.is_empty(), "a transaction may be waiting for the lock");
     assert_eq!(write_conflict(&harness), Some(Reason::Busy));
     harness.serve(2, &Record::ABSENT);
-    assert_eq!(cas(&harness), (CasMode::Resolve, version));
+    assert_eq!(pending_cas(&harness), (CasMode::Resolve, version));
     harness.serve(2, &Record::ABSENT);
     assert_eq!(write_conflict(&harness), Some(Reason::Busy), "the row is not stored here yet");
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Done));
     assert_eq!(write_conflict(&harness), None);
 }
@@ -55,11 +55,11 @@ fn the_same_row_is_proposed_again_before_any_other_write() {
 #[test]
 fn the_outcome_is_unknown_if_the_key_has_changed() {
     let mut harness = Harness::new();
-    let (tag, _) = in_doubt(&mut harness);
+    let (tag, _) = start_in_doubt_cas(&mut harness);
     let other = value(1, b"other");
     harness.serve(2, &other);
     harness.serve(2, &other);
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
     assert_eq!((&harness.shell.record, write_conflict(&harness)), (&Some(other), None));
 }
@@ -67,7 +67,7 @@ fn the_outcome_is_unknown_if_the_key_has_changed() {
 #[test]
 fn the_outcome_is_unknown_if_the_read_fails() {
     let mut harness = Harness::new();
-    let (tag, _) = in_doubt(&mut harness);
+    let (tag, _) = start_in_doubt_cas(&mut harness);
     harness.reply(2, |_, request| Message::Failed { request, reason: Reason::InDoubt });
     assert_eq!((harness.outcome(tag), write_conflict(&harness)), (timeout(2, 0), None));
 }
@@ -75,12 +75,12 @@ fn the_outcome_is_unknown_if_the_read_fails() {
 #[test]
 fn the_number_of_attempts_is_limited() {
     let mut harness = Harness::new();
-    let (tag, _) = in_doubt(&mut harness);
+    let (tag, _) = start_in_doubt_cas(&mut harness);
     for _ in 0..3 {
         assert!(harness.is_pending(tag));
         harness.serve(2, &Record::ABSENT);
         reject(&mut harness);
     }
     assert_eq!((harness.outcome(tag), write_conflict(&harness)), (timeout(2, 0), None));
-    assert!(harness.shell.applies.is_empty());
+    assert!(harness.shell.row_batch.is_empty());
 }

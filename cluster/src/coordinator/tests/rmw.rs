@@ -1,7 +1,7 @@
 //! Read-modify-writes: forwarding, locking, reading and compare-and-set.
 
-use super::{FORWARDED, Harness, QUORUM, timeout, unavailable, value};
-use crate::level::Quorums;
+use super::{Harness, PEER_REQUEST_ID, QUORUM, timeout, unavailable, value};
+use crate::level::QuorumMode;
 use crate::message::{Levels, Message, Reason};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
@@ -11,10 +11,10 @@ use gyre_storage::{
     Body, Cell, ElementId, ElementKind, KeyRef, Patch, Projection, Record, Row, StringEncoding,
 };
 
-const LEVELS: Levels = Levels { read: QUORUM, write: QUORUM, quorums: Quorums::Sloppy };
+const LEVELS: Levels = Levels { read: QUORUM, write: QUORUM, quorum_mode: QuorumMode::Sloppy };
 pub(super) const SET_NX: Rmw<'static> = Rmw::Set {
     value: b"mine",
-    form: None,
+    encoding: None,
     condition: SetCondition::Nx,
     expiry: ExpiryChange::Clear,
     get: false,
@@ -30,11 +30,11 @@ fn is_forwarded_to(harness: &Harness, node: u64) -> bool {
 fn a_row_is_stored_locally_once_another_replica_has_accepted_it() {
     let mut harness = Harness::new();
     let tag = harness.rmw(&SET_NX, LEVELS);
-    assert!(harness.shell.applies.is_empty(), "no replica has accepted the row");
+    assert!(harness.shell.row_batch.is_empty(), "no replica has accepted the row");
     harness.serve(2, &Record::ABSENT);
-    assert_eq!(harness.shell.applies.len(), 1);
+    assert_eq!(harness.shell.row_batch.len(), 1);
     assert!(harness.is_pending(tag) && !harness.shell.locks.is_empty());
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Done));
     assert!(harness.shell.locks.is_empty());
     // A replica that reports a conflict still receives the row.
@@ -49,13 +49,13 @@ fn a_cas_that_conflicts_everywhere_is_retried_after_a_quorum_read() {
     harness.serve(2, &theirs);
     harness.serve(3, &theirs);
     assert!(
-        harness.shell.applies.is_empty() && harness.shell.locks.is_empty(),
+        harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty(),
         "the key is unlocked during the read"
     );
     let peer = if harness.requests(2).is_empty() { 3 } else { 2 };
     harness.serve(peer, &theirs);
     harness.serve(peer, &theirs);
-    harness.commit(true);
+    harness.commit_batch(true);
     let has_sent_cas = |harness: &Harness| match harness.requests(peer)[..] {
         [(_, Message::Cas { row, .. })] => row.body == Body::string(b"theirs!", Some(StringEncoding::Raw)),
         ref other => panic!("{other:?}"),
@@ -68,10 +68,10 @@ fn a_cas_that_conflicts_everywhere_is_retried_after_a_quorum_read() {
 fn a_cas_that_a_lost_replica_may_have_accepted_ends_in_a_timeout() {
     let mut harness = Harness::new();
     let tag = harness.rmw(&SET_NX, LEVELS);
-    harness.down(2);
-    harness.down(3);
+    harness.disconnect(2);
+    harness.disconnect(3);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
-    assert!(harness.shell.applies.is_empty() && harness.shell.locks.is_empty());
+    assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
 }
 
 #[test]
@@ -83,20 +83,20 @@ fn an_rmw_without_effect_reads_at_its_level_and_writes_nothing() {
     let peer = harness.shell.sent[0].to.0;
     harness.serve(peer, &value(1, b"theirs"));
     assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Nil));
-    assert!(harness.shell.applies.is_empty() && harness.shell.locks.is_empty());
+    assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
 }
 
 #[test]
 fn the_written_version_is_after_the_one_read_even_if_that_lies_in_the_future() {
     let mut harness = Harness::new();
-    let future = value((super::WALL.0 + 3_600_000) << 16, b"future");
+    let future = value((super::WALL_CLOCK.0 + 3_600_000) << 16, b"future");
     harness.shell.record = Some(future.clone());
     harness.rmw(&APPEND, LEVELS);
     // This node's clock is behind the stored version, so the key is read first.
     let peer = harness.shell.sent[0].to.0;
     harness.serve(peer, &future);
     harness.serve(peer, &future);
-    let written = &harness.shell.applies[0].1;
+    let written = &harness.shell.row_batch[0].1;
     assert!(written.base() > future.base());
     assert_eq!(written.register().unwrap().value, Some(&b"future!"[..]));
 }
@@ -115,14 +115,14 @@ fn an_rmw_on_a_large_uncached_collection_reads_only_the_elements_that_it_names()
         put_command(&mut commands, name, [&b"a"[..]].into_iter().take(usize::from(name == b"sadd")));
         harness.rmw(&Rmw::Collection { commands: &commands }, LEVELS);
         let ticket = harness.shell.disk_reads.remove(0);
-        harness.core.too_large(&mut harness.shell, harness.now, ticket);
+        harness.core.on_large_collection(&mut harness.shell, harness.now, ticket);
         let mut patch = Patch::default();
         patch.put(ElementId::named(ElementKind::Set, b"b"), b"b", b"");
         let (key, patch) = (KeyRef::new(0, b"k"), patch.into_bytes());
         let version = super::version(1);
         let row = Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) };
         let ticket = harness.shell.disk_reads.remove(0);
-        harness.core.local_record(&mut harness.shell, harness.now, ticket, Some(Record::from_row(&row)));
+        harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(Record::from_row(&row)));
         let requests = harness.requests(2);
         let [(_, Message::Cas { row, .. })] = &requests[..] else { panic!("{requests:?}") };
         assert_eq!(row.key.projection, projection, "the other replica compares the same projection");
@@ -135,7 +135,7 @@ fn a_second_rmw_of_a_key_waits_for_the_first() {
     let (first, second) = (harness.rmw(&SET_NX, LEVELS), harness.rmw(&SET_NX, LEVELS));
     assert_eq!(harness.requests(2).len(), 1);
     [2, 3].into_iter().for_each(|node| harness.serve(node, &Record::ABSENT));
-    harness.commit(true);
+    harness.commit_batch(true);
     assert!(!harness.is_pending(first) && harness.is_pending(second));
     harness.deliver_granted_locks();
     let (peer, stored) = (harness.shell.sent.last().unwrap().to.0, harness.shell.record.clone().unwrap());
@@ -147,7 +147,8 @@ fn a_second_rmw_of_a_key_waits_for_the_first() {
 #[test]
 fn a_large_string_is_loaded_only_to_repair_a_replica_that_lacks_it() {
     let mut harness = Harness::new();
-    (harness.shell.versions, harness.shell.record) = (Some(value(5, b"")), Some(value(5, b"long")));
+    (harness.shell.record_without_value, harness.shell.record) =
+        (Some(value(5, b"")), Some(value(5, b"long")));
     harness.rmw(&Rmw::Delete, LEVELS);
     for peer in [2, 3] {
         assert!(matches!(
@@ -174,12 +175,12 @@ fn a_lock_granted_after_the_timeout_is_released() {
     let first = harness.rmw(&SET_NX, LEVELS);
     harness.now.mono.0 += 1_000;
     let second = harness.rmw(&SET_NX, LEVELS);
-    harness.wait(1_999);
+    harness.advance_ms(1_999);
     assert_eq!(harness.outcome(first), timeout(2, 0));
-    harness.wait(1);
+    harness.advance_ms(1);
     assert_eq!(harness.outcome(second), timeout(2, 0));
-    let (op, hash) = harness.shell.granted.remove(0);
-    harness.core.locked(&mut harness.shell, harness.now, op, hash);
+    let (op, hash) = harness.shell.granted_locks.remove(0);
+    harness.core.on_locked(&mut harness.shell, harness.now, op, hash);
     assert!(harness.shell.locks.is_empty());
 }
 
@@ -187,8 +188,8 @@ fn a_lock_granted_after_the_timeout_is_released() {
 fn locks_are_released_when_replicas_fail() {
     let mut harness = Harness::new();
     let tag = harness.rmw(&SET_NX, LEVELS);
-    harness.down(2);
-    harness.down(3);
+    harness.disconnect(2);
+    harness.disconnect(3);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
     assert!(harness.shell.locks.is_empty());
     let tag = harness.rmw(&SET_NX, LEVELS);
@@ -198,12 +199,12 @@ fn locks_are_released_when_replicas_fail() {
 
 #[test]
 fn an_rmw_runs_on_the_first_live_replica_and_its_reply_is_relayed() {
-    let mut harness = Harness::with(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
+    let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
     let tag = harness.rmw(&SET_NX, LEVELS);
     assert!(is_forwarded_to(&harness, 2) && harness.shell.locks.is_empty());
     harness.reply(2, |_, request| Message::RmwResult { request, receipt: None, result: Ok(RmwReply::Done) });
     assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Done));
-    harness.down(2);
+    harness.disconnect(2);
     let tag = harness.rmw(&SET_NX, LEVELS);
     assert!(is_forwarded_to(&harness, 3));
     harness.reply(3, |_, request| Message::Failed {
@@ -215,22 +216,22 @@ fn an_rmw_runs_on_the_first_live_replica_and_its_reply_is_relayed() {
 
 #[test]
 fn an_increment_goes_to_the_next_replica_only_if_it_was_never_sent() {
-    let mut harness = Harness::with(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
+    let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
     harness.shell.full_queues.insert(NodeId(2));
     let tag = harness.rmw(&Rmw::Add { delta: 1 }, LEVELS);
     assert!(is_forwarded_to(&harness, 3));
-    harness.down(3);
+    harness.disconnect(3);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
     assert!(harness.shell.locks.is_empty(), "node 3 may have applied the increment, so this node must not");
 }
 
 #[test]
 fn a_forwarded_rmw_has_a_later_deadline_than_its_primary() {
-    let mut harness = Harness::with(3, |replicas| replicas[0] == NodeId(2));
+    let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(2));
     let tag = harness.rmw(&SET_NX, LEVELS);
-    harness.wait(2_400);
+    harness.advance_ms(2_400);
     assert!(harness.is_pending(tag));
-    harness.wait(100);
+    harness.advance_ms(100);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
 }
 
@@ -243,7 +244,7 @@ fn the_primary_replies_to_the_peer_that_forwarded_an_rmw() {
     harness.serve(peer, &value(1, b"theirs"));
     let result = Ok(RmwReply::Nil);
     assert!(
-        matches!(&harness.responses()[..], [Message::RmwResult { request: FORWARDED, result: sent, .. }] if *sent == result)
+        matches!(&harness.responses()[..], [Message::RmwResult { request: PEER_REQUEST_ID, result: sent, .. }] if *sent == result)
     );
     assert!(harness.shell.finished.is_empty() && harness.shell.locks.is_empty());
 }
@@ -251,12 +252,15 @@ fn the_primary_replies_to_the_peer_that_forwarded_an_rmw() {
 #[test]
 fn the_primary_reports_why_it_rejects_a_forwarded_rmw() {
     let mut harness = Harness::new();
-    harness.down(2);
-    harness.down(3);
+    harness.disconnect(2);
+    harness.disconnect(3);
     harness.forward_from(2, SET_NX, LEVELS);
     let reason = Reason::Unavailable { needed: 2, alive: 1 };
-    assert_eq!(harness.responses(), [Message::Failed { request: FORWARDED, reason }]);
-    let mut harness = Harness::with(6, |replicas| !replicas.contains(&NodeId(1)));
-    harness.forward_from(2, SET_NX, Levels { quorums: Quorums::Strict, ..LEVELS });
-    assert_eq!(harness.responses(), [Message::Failed { request: FORWARDED, reason: Reason::NotReplica }]);
+    assert_eq!(harness.responses(), [Message::Failed { request: PEER_REQUEST_ID, reason }]);
+    let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
+    harness.forward_from(2, SET_NX, Levels { quorum_mode: QuorumMode::Strict, ..LEVELS });
+    assert_eq!(
+        harness.responses(),
+        [Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica }]
+    );
 }

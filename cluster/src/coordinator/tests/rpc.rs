@@ -18,8 +18,8 @@ fn replies_of(replies: &[(u64, &[u8])]) -> Outcome {
 
 #[test]
 fn an_rpc_collects_the_replies_of_all_live_nodes() {
-    let mut harness = Harness::with(5, |_| true);
-    harness.down(5);
+    let mut harness = Harness::with_nodes(5, |_| true);
+    harness.disconnect(5);
     let tag = send_rpc(&mut harness, &[2, 3, 4, 5]);
     harness.reply(3, |message, request| {
         assert_eq!(*message, Message::PubSub { request, bytes: b"request" });
@@ -37,8 +37,8 @@ fn an_rpc_collects_the_replies_of_all_live_nodes() {
 fn an_rpc_ends_without_the_replies_of_lost_or_slow_nodes() {
     let mut harness = Harness::new();
     let tag = send_rpc(&mut harness, &[2, 3]);
-    harness.down(2);
+    harness.disconnect(2);
     assert!(harness.is_pending(tag));
-    harness.wait(10_000);
+    harness.advance_ms(10_000);
     assert_eq!(harness.outcome(tag), replies_of(&[]));
 }

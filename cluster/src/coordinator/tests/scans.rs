@@ -6,7 +6,7 @@ use crate::level::Consistency;
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::Outcome;
-use crate::topology::Databases;
+use crate::topology::DatabaseRange;
 use gyre_storage::{Hlc, KeyRef, KeysPage, LiveKey};
 
 fn key(name: &str, digest: u64) -> LiveKey {
@@ -30,32 +30,36 @@ fn scanned(keys: &[LiveKey], unresolved: &[&str], next: Option<u64>) -> Outcome 
     Outcome::Scanned { keys: page(keys, None).keys, unresolved, next }
 }
 
-fn start(harness: &mut Harness, keys_max: usize, level: Consistency) -> super::Tag {
+fn start_scan(harness: &mut Harness, keys_max: usize, level: Consistency) -> super::Tag {
     let tag = harness.tag();
     harness.core.scan(&mut harness.shell, harness.now, tag, 0, 0, PREFIX_END, keys_max, level);
     tag
 }
 
-fn scanned_locally(harness: &mut Harness, page: Option<KeysPage>) {
+fn deliver_local_page(harness: &mut Harness, page: Option<KeysPage>) {
     let (ticket, _) = harness.shell.scans.remove(0);
-    harness.core.scanned(&mut harness.shell, harness.now, ticket, page);
+    harness.core.on_scanned(&mut harness.shell, harness.now, ticket, page);
 }
 
-fn scanned_at(harness: &mut Harness, node: u64, page: KeysPage) {
+fn reply_with_page(harness: &mut Harness, node: u64, page: KeysPage) {
     harness.reply(node, |_, request| Message::Scanned { request, page });
 }
 
 #[test]
 fn keys_on_which_replicas_disagree_are_reported_as_unresolved() {
     let mut harness = Harness::new();
-    let tag = start(&mut harness, 100, QUORUM);
-    scanned_locally(
+    let tag = start_scan(&mut harness, 100, QUORUM);
+    deliver_local_page(
         &mut harness,
         Some(page(&[key("same", 1), key("deleted there", 1), key("older", 1)], None)),
     );
     assert!(harness.is_pending(tag));
     let peer = harness.shell.sent[0].to.0;
-    scanned_at(&mut harness, peer, page(&[key("same", 1), key("older", 2), key("not yet here", 3)], None));
+    reply_with_page(
+        &mut harness,
+        peer,
+        page(&[key("same", 1), key("older", 2), key("not yet here", 3)], None),
+    );
     let unresolved = ["deleted there", "older", "not yet here"];
     assert_eq!(harness.outcome(tag), scanned(&[key("same", 1)], &unresolved, None));
 }
@@ -63,46 +67,46 @@ fn keys_on_which_replicas_disagree_are_reported_as_unresolved() {
 #[test]
 fn a_page_ends_where_the_shortest_reply_ends() {
     let mut harness = Harness::new();
-    let tag = start(&mut harness, 1, QUORUM);
+    let tag = start_scan(&mut harness, 1, QUORUM);
     let all = page(&[key("a", 1), key("b", 1), key("c", 1)], None);
     let (first, cut) = (all.keys[0].clone(), prefix(&all.keys[1]));
-    scanned_locally(&mut harness, Some(all));
+    deliver_local_page(&mut harness, Some(all));
     let peer = harness.shell.sent[0].to.0;
-    scanned_at(&mut harness, peer, page(std::slice::from_ref(&first), Some(cut)));
+    reply_with_page(&mut harness, peer, page(std::slice::from_ref(&first), Some(cut)));
     assert_eq!(harness.outcome(tag), scanned(&[first], &[], Some(cut)));
 }
 
 #[test]
 fn a_replica_that_fails_or_does_not_advance_the_cursor_is_replaced() {
     let mut harness = Harness::new();
-    let tag = start(&mut harness, 10, ONE);
-    scanned_locally(&mut harness, Some(page(&[], Some(0))));
+    let tag = start_scan(&mut harness, 10, ONE);
+    deliver_local_page(&mut harness, Some(page(&[], Some(0))));
     let peer = harness.shell.sent[0].to.0;
-    harness.down(peer);
+    harness.disconnect(peer);
     let other = if peer == 2 { 3 } else { 2 };
-    scanned_at(&mut harness, other, page(&[], None));
+    reply_with_page(&mut harness, other, page(&[], None));
     assert_eq!(harness.outcome(tag), scanned(&[], &[], None));
 }
 
 #[test]
 fn a_truncated_page_ends_the_scan_even_if_it_is_empty() {
     let mut harness = Harness::new();
-    let tag = start(&mut harness, 10, ONE);
-    scanned_locally(&mut harness, Some(page(&[], Some(1 << 20))));
+    let tag = start_scan(&mut harness, 10, ONE);
+    deliver_local_page(&mut harness, Some(page(&[], Some(1 << 20))));
     assert_eq!(harness.outcome(tag), scanned(&[], &[], Some(1 << 20)));
 }
 
 #[test]
 fn a_scan_requests_every_range_from_its_replicas() {
-    let mut harness = Harness::with(6, |_| true);
-    let tag = start(&mut harness, 1_000, ONE);
+    let mut harness = Harness::with_nodes(6, |_| true);
+    let tag = start_scan(&mut harness, 1_000, ONE);
     let (mut covered, mut pages) = (0, 0);
     while harness.is_pending(tag) && pages < 1_000 {
         pages += 1;
         if let Some((ticket, range)) = harness.shell.scans.pop() {
             assert_eq!(range.from, covered);
             covered = range.end;
-            harness.core.scanned(&mut harness.shell, harness.now, ticket, Some(KeysPage::default()));
+            harness.core.on_scanned(&mut harness.shell, harness.now, ticket, Some(KeysPage::default()));
             continue;
         }
         let node = harness
@@ -128,49 +132,49 @@ fn a_scan_requests_every_range_from_its_replicas() {
 
 #[test]
 fn every_page_has_its_own_deadline() {
-    let mut harness = Harness::with(6, |_| true);
-    let tag = start(&mut harness, 10, ONE);
-    harness.wait(9_000);
+    let mut harness = Harness::with_nodes(6, |_| true);
+    let tag = start_scan(&mut harness, 10, ONE);
+    harness.advance_ms(9_000);
     // Serve the local ranges, up to the first range that this node does not replicate.
     while !harness.shell.scans.is_empty() {
-        scanned_locally(&mut harness, Some(KeysPage::default()));
+        deliver_local_page(&mut harness, Some(KeysPage::default()));
     }
     let peer = harness.shell.sent[0].to.0;
-    scanned_at(&mut harness, peer, KeysPage::default());
-    harness.wait(9_000);
+    reply_with_page(&mut harness, peer, KeysPage::default());
+    harness.advance_ms(9_000);
     assert!(harness.is_pending(tag));
-    harness.wait(1_000);
+    harness.advance_ms(1_000);
     assert_eq!(harness.outcome(tag), timeout(1, 0));
 }
 
-const FLUSHED: Databases = Databases { first: 3, last: 5 };
+const FLUSHED_DATABASES: DatabaseRange = DatabaseRange { first: 3, last: 5 };
 
 fn flush(harness: &mut Harness) -> super::Tag {
     let tag = harness.tag();
-    harness.core.flush(&mut harness.shell, harness.now, tag, FLUSHED, QUORUM);
+    harness.core.flush(&mut harness.shell, harness.now, tag, FLUSHED_DATABASES, QUORUM);
     tag
 }
 
 #[test]
 fn a_flush_version_exceeds_every_clock_and_is_stored_on_enough_members() {
-    let mut harness = Harness::with(5, |_| true);
+    let mut harness = Harness::with_nodes(5, |_| true);
     let tag = flush(&mut harness);
-    let ahead = Hlc::from_millis(super::WALL.0 + 400);
+    let ahead = Hlc::from_millis(super::WALL_CLOCK.0 + 400);
     for node in 2..=5 {
         assert!(harness.shell.flushes.is_empty());
         let clock = if node == 4 { ahead } else { Hlc::ZERO };
         harness.reply(node, |_, request| Message::ClockReply { request, clock });
     }
     let (ticket, databases, flush_version) = harness.shell.flushes[0];
-    assert_eq!(databases, FLUSHED);
+    assert_eq!(databases, FLUSHED_DATABASES);
     assert!(flush_version.hlc > ahead);
     // With five members and three replicas per key, four must store the flush version to cover two replicas
     // of every key.
-    harness.core.applied(&mut harness.shell, harness.now, ticket, Ok(()));
+    harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
     for node in [2, 3] {
         harness.reply(node, |_, request| Message::Flushed { request });
     }
-    harness.wait(9_000);
+    harness.advance_ms(9_000);
     assert!(harness.is_pending(tag));
     harness.reply(5, |_, request| Message::Flushed { request });
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
@@ -188,15 +192,15 @@ fn a_flush_ends_only_after_the_coordinator_has_stored_it() {
     }
     assert!(harness.is_pending(tag), "the next DBSIZE of this client would still count the keys");
     let (ticket, ..) = harness.shell.flushes[0];
-    harness.core.applied(&mut harness.shell, harness.now, ticket, Ok(()));
+    harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
 }
 
 #[test]
 fn a_flush_without_enough_members_sends_nothing() {
-    let mut harness = Harness::with(5, |_| true);
-    harness.down(2);
-    harness.down(3);
+    let mut harness = Harness::with_nodes(5, |_| true);
+    harness.disconnect(2);
+    harness.disconnect(3);
     let tag = flush(&mut harness);
     assert_eq!(harness.outcome(tag), unavailable(4, 3));
     assert!(harness.shell.sent.is_empty());
@@ -207,12 +211,12 @@ fn an_unresponsive_member_does_not_block_a_flush() {
     let mut harness = Harness::new();
     let tag = flush(&mut harness);
     harness.reply(2, |_, request| Message::ClockReply { request, clock: Hlc::ZERO });
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     let (ticket, ..) = harness.shell.flushes[0];
     // Storing the flush version has a longer timeout than reading a clock.
-    harness.wait(9_000);
+    harness.advance_ms(9_000);
     assert!(harness.is_pending(tag));
-    harness.core.applied(&mut harness.shell, harness.now, ticket, Ok(()));
+    harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
     harness.reply(2, |_, request| Message::Flushed { request });
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
 }
@@ -220,12 +224,12 @@ fn an_unresponsive_member_does_not_block_a_flush() {
 /// With three replicas per key on five nodes, two nodes may hold a version that no other clock has observed.
 #[test]
 fn a_flush_that_cannot_read_enough_clocks_deletes_nothing() {
-    let mut harness = Harness::with(5, |_| true);
+    let mut harness = Harness::with_nodes(5, |_| true);
     let tag = flush(&mut harness);
     for node in [2, 3] {
         harness.reply(node, |_, request| Message::ClockReply { request, clock: Hlc::ZERO });
     }
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), unavailable(4, 3));
     assert!(harness.shell.flushes.is_empty());
 }
@@ -234,9 +238,9 @@ fn a_flush_that_cannot_read_enough_clocks_deletes_nothing() {
 fn a_flush_fails_only_when_too_many_members_die() {
     let mut harness = Harness::new();
     let tag = flush(&mut harness);
-    harness.down(2);
+    harness.disconnect(2);
     harness.reply(3, |_, request| Message::ClockReply { request, clock: Hlc::ZERO });
-    harness.down(3);
+    harness.disconnect(3);
     assert_eq!(harness.outcome(tag), timeout(2, 0));
     assert_eq!(harness.core.live_peers(), &[] as &[NodeId]);
 }

@@ -1,12 +1,12 @@
 //! A node's replies as a replica in another coordinator's operation.
 
-use super::{Harness, LINK, WALL, value};
+use super::{Harness, LINK, WALL_CLOCK, value};
 use crate::coordinator::scan::PREFIX_END;
 use crate::level::Consistency;
 use crate::message::{CasMode, HintTargets, Message, Reason, RequestId, ScanRange};
 use crate::node::NodeId;
 use crate::rmw::Rmw;
-use crate::topology::Databases;
+use crate::topology::DatabaseRange;
 
 use gyre_storage::{Body, Cell, Hlc, KeyRef, KeysPage, Record, Row, Version};
 
@@ -27,7 +27,7 @@ fn a_row_is_acknowledged_once_it_is_stored() {
     let mut harness = Harness::new();
     receive(&mut harness, Message::Apply { request: REQUEST, row: row(1), hints: HintTargets::NONE });
     assert!(harness.responses().is_empty());
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.responses(), [Message::Applied { request: REQUEST }]);
 }
 
@@ -35,7 +35,7 @@ fn a_row_is_acknowledged_once_it_is_stored() {
 fn a_row_that_could_not_be_stored_is_rejected() {
     let mut harness = Harness::new();
     receive(&mut harness, Message::Apply { request: REQUEST, row: row(1), hints: HintTargets::NONE });
-    harness.commit(false);
+    harness.commit_batch(false);
     assert_eq!(harness.responses(), [Message::Failed { request: REQUEST, reason: Reason::Storage }]);
     assert_eq!(harness.core.in_flight(), 0);
 }
@@ -49,7 +49,7 @@ fn records_and_digests_are_read_for_peers_from_memory_or_disk() {
         receive(&mut harness, Message::Read { request: REQUEST, level: super::QUORUM.into(), key: KEY });
         receive(&mut harness, Message::Digest { request: REQUEST, level: super::QUORUM.into(), key: KEY });
         for ticket in std::mem::take(&mut harness.shell.disk_reads) {
-            harness.core.local_record(&mut harness.shell, harness.now, ticket, Some(record.clone()));
+            harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(record.clone()));
         }
         let found = Message::Found { request: REQUEST, record: record.clone() };
         let digest_reply = Message::DigestReply { request: REQUEST, digest: record.digest() };
@@ -59,7 +59,7 @@ fn records_and_digests_are_read_for_peers_from_memory_or_disk() {
     harness.shell.record = None;
     receive(&mut harness, Message::Read { request: REQUEST, level: super::QUORUM.into(), key: KEY });
     let ticket = harness.shell.disk_reads.remove(0);
-    harness.core.local_record(&mut harness.shell, harness.now, ticket, None);
+    harness.core.on_local_record(&mut harness.shell, harness.now, ticket, None);
     assert_eq!(harness.responses(), [Message::Failed { request: REQUEST, reason: Reason::Storage }]);
 }
 
@@ -68,12 +68,12 @@ fn a_repair_stores_every_row_and_is_acknowledged_at_most_once() {
     let rows = value(7, b"w").merge(&super::counter(1, 8, super::version(7), 3));
     let mut harness = Harness::new();
     receive(&mut harness, Message::Repair { request: REQUEST, key: KEY, record: rows.clone() });
-    assert_eq!(harness.shell.applies.len(), 2);
-    harness.commit(true);
+    assert_eq!(harness.shell.row_batch.len(), 2);
+    harness.commit_batch(true);
     assert_eq!(harness.responses(), [Message::Applied { request: REQUEST }]);
     assert_eq!(harness.shell.record, Some(rows.clone()));
     receive(&mut harness, Message::Repair { request: RequestId::NONE, key: KEY, record: rows });
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.responses().len(), 1);
     receive(&mut harness, Message::Repair { request: REQUEST, key: KEY, record: Record::ABSENT });
     assert_eq!(harness.responses().len(), 2);
@@ -82,20 +82,20 @@ fn a_repair_stores_every_row_and_is_acknowledged_at_most_once() {
 #[test]
 fn a_flush_stores_its_version_and_advances_the_clock() {
     let mut harness = Harness::new();
-    let version = Version { hlc: Hlc::from_millis(WALL.0 + 300), node: 2 };
-    let databases = Databases::one(4);
+    let version = Version { hlc: Hlc::from_millis(WALL_CLOCK.0 + 300), node: 2 };
+    let databases = DatabaseRange::single(4);
     receive(&mut harness, Message::Flush { request: REQUEST, databases, version });
-    let (ticket, flushed, set) = harness.shell.flushes[0];
-    assert_eq!((flushed, set), (databases, version));
-    assert!(harness.clock.stamp(WALL) > version.hlc);
-    harness.core.applied(&mut harness.shell, harness.now, ticket, Ok(()));
+    let (ticket, flushed, flush_version) = harness.shell.flushes[0];
+    assert_eq!((flushed, flush_version), (databases, version));
+    assert!(harness.clock.stamp(WALL_CLOCK) > version.hlc);
+    harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
     assert_eq!(harness.responses(), [Message::Flushed { request: REQUEST }]);
 }
 
 #[test]
 fn a_clock_read_returns_the_clock() {
     let mut harness = Harness::new();
-    let clock = harness.clock.stamp(WALL);
+    let clock = harness.clock.stamp(WALL_CLOCK);
     receive(&mut harness, Message::ClockRead { request: REQUEST });
     assert_eq!(harness.responses(), [Message::ClockReply { request: REQUEST, clock }]);
 }
@@ -110,7 +110,7 @@ fn the_page_limits_of_a_peer_are_clamped() {
         assert!(bounded.keys_max <= 200_000 && bounded.bytes_max <= 4 << 20);
     }
     let (scan, page) = (harness.shell.scans[0].0, KeysPage { keys: Vec::new(), next: Some(9) });
-    harness.core.scanned(&mut harness.shell, harness.now, scan, Some(page.clone()));
+    harness.core.on_scanned(&mut harness.shell, harness.now, scan, Some(page.clone()));
     let scanned = Message::Scanned { request: REQUEST, page };
     assert_eq!(harness.responses(), [scanned]);
 }
@@ -129,7 +129,7 @@ fn replies_to_unknown_requests_are_ignored() {
 /// Peer 2 proposes a row computed from `record`.
 fn receive_cas(harness: &mut Harness, record: &Record, mode: CasMode) {
     let name = harness.key.clone();
-    let row = Row { key: KeyRef::new(0, name.as_bytes()), ..row(WALL.0 << 16) };
+    let row = Row { key: KeyRef::new(0, name.as_bytes()), ..row(WALL_CLOCK.0 << 16) };
     let (request, requested_at, expected_digest) = (REQUEST, row.version.hlc, record.digest());
     receive(
         harness,
@@ -138,7 +138,7 @@ fn receive_cas(harness: &mut Harness, record: &Record, mode: CasMode) {
             requested_at,
             expected_digest,
             mode,
-            quorums: crate::level::Quorums::Strict,
+            quorum_mode: crate::level::QuorumMode::Strict,
             row,
         },
     );
@@ -152,10 +152,10 @@ fn a_replica_accepts_a_cas_only_if_its_record_has_the_expected_digest() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"old"));
     receive_cas(&mut harness, &value(2, b"other"), CasMode::Store);
-    assert_eq!((harness.responses(), harness.shell.applies.len()), (vec![CONFLICT], 0));
+    assert_eq!((harness.responses(), harness.shell.row_batch.len()), (vec![CONFLICT], 0));
     receive_cas(&mut harness, &value(1, b"old"), CasMode::Store);
     assert_eq!((harness.responses().len(), harness.shell.locks.len()), (1, 1), "it is not stored yet");
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.responses(), [CONFLICT, APPLIED]);
     // A duplicate message.
     receive_cas(&mut harness, &value(1, b"old"), CasMode::Store);
@@ -164,7 +164,7 @@ fn a_replica_accepts_a_cas_only_if_its_record_has_the_expected_digest() {
     // A newer read-modify-write is in doubt, and its row may still appear.
     harness.shell.newest_in_doubt = Hlc(u64::MAX);
     let (current, name) = (harness.shell.record.clone().unwrap(), harness.key.clone().into_bytes());
-    let other = Row { key: KeyRef::new(0, &name), ..row((WALL.0 << 16) + 1) };
+    let other = Row { key: KeyRef::new(0, &name), ..row((WALL_CLOCK.0 << 16) + 1) };
     receive(
         &mut harness,
         Message::Cas {
@@ -172,7 +172,7 @@ fn a_replica_accepts_a_cas_only_if_its_record_has_the_expected_digest() {
             requested_at: other.version.hlc,
             expected_digest: current.digest(),
             mode: CasMode::Store,
-            quorums: crate::level::Quorums::Strict,
+            quorum_mode: crate::level::QuorumMode::Strict,
             row: other,
         },
     );
@@ -188,15 +188,15 @@ fn a_prepared_row_is_stored_only_when_it_is_committed() {
             [Message::CasPrepared { request: REQUEST, prepared_id }] => prepared_id,
             ref other => panic!("{other:?}"),
         };
-        assert!(harness.shell.applies.is_empty() && harness.shell.locks.len() == 1);
+        assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.len() == 1);
         receive(&mut harness, Message::CasDecision { request: REQUEST, prepared_id, is_commit });
-        assert_eq!(harness.shell.applies.len(), usize::from(is_commit));
+        assert_eq!(harness.shell.row_batch.len(), usize::from(is_commit));
         if is_commit {
             // A duplicate decision arrives while the row is being stored.
             receive(&mut harness, Message::CasDecision { request: REQUEST, prepared_id, is_commit });
-            assert_eq!((harness.responses().len(), harness.shell.applies.len()), (1, 1));
+            assert_eq!((harness.responses().len(), harness.shell.row_batch.len()), (1, 1));
         }
-        harness.commit(true);
+        harness.commit_batch(true);
         assert_eq!(harness.responses()[1..].first(), is_commit.then_some(&APPLIED));
         assert!(harness.shell.locks.is_empty());
         // A duplicate or late decision arrives.
@@ -209,8 +209,9 @@ fn a_prepared_row_is_stored_only_when_it_is_committed() {
 #[test]
 fn competing_primaries_do_not_deadlock() {
     for (is_first, waiting) in [(true, 0), (false, 1)] {
-        let mut harness =
-            Harness::with(3, |replicas| (replicas[0] == NodeId(1)) == is_first && replicas[2] == NodeId(3));
+        let mut harness = Harness::with_nodes(3, |replicas| {
+            (replicas[0] == NodeId(1)) == is_first && replicas[2] == NodeId(3)
+        });
         // This node acts as primary itself, because the other nodes are presumed dead.
         harness.forward_from(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
         receive_cas(&mut harness, &Record::ABSENT, CasMode::Store);
@@ -221,7 +222,7 @@ fn competing_primaries_do_not_deadlock() {
 
 #[test]
 fn a_repeated_cas_waits_for_a_lock_holder_of_higher_priority() {
-    let mut harness = Harness::with(3, |replicas| replicas[0] == NodeId(1) && replicas[2] == NodeId(3));
+    let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(1) && replicas[2] == NodeId(3));
     harness.forward_from(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
     receive_cas(&mut harness, &Record::ABSENT, CasMode::Resolve);
     assert_eq!(harness.responses(), []);

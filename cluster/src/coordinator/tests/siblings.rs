@@ -1,6 +1,6 @@
 //! VC.SET and VC.DEL on their primary: the records that it reads and merges, and the rows that it writes.
 
-use super::{Harness, QUORUM, WALL, unavailable, value, version};
+use super::{Harness, QUORUM, WALL_CLOCK, unavailable, value, version};
 use crate::coordinator::Tag;
 use crate::message::Message;
 use crate::outcome::Outcome;
@@ -25,7 +25,7 @@ fn put_everywhere(harness: &mut Harness) -> Tag {
     let stored = harness.shell.record.clone().unwrap();
     let peer = harness.requests(2).first().map_or(3, |_| 2);
     harness.serve(peer, &stored);
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.serve(2, &stored);
     harness.serve(3, &stored);
     tag
@@ -52,7 +52,7 @@ fn siblings(actor: u64, hlc: u64, base: Version, value: &'static [u8]) -> Record
 
 fn values(record: &Record) -> Vec<&[u8]> {
     let bytes = |view| if let ValueView::Bytes(bytes) = view { bytes } else { b"a number" };
-    record.siblings(WALL).into_iter().map(|sibling| bytes(sibling.value)).collect()
+    record.siblings(WALL_CLOCK).into_iter().map(|sibling| bytes(sibling.value)).collect()
 }
 
 const DONE: Outcome = Outcome::Modified(RmwReply::Done);
@@ -66,15 +66,15 @@ fn a_write_merges_the_siblings_of_the_replicas_and_waits_for_the_local_commit() 
     harness.serve(peer, &remote);
     // The digests differ, so the coordinator fetches the record and repairs this node first.
     harness.serve(peer, &remote);
-    harness.commit(true);
-    assert_eq!(harness.shell.applies.len(), 1);
+    harness.commit_batch(true);
+    assert_eq!(harness.shell.row_batch.len(), 1);
     harness.serve(2, &remote);
     harness.serve(3, &remote);
     assert!(
         harness.is_pending(tag) && !harness.shell.locks.is_empty(),
         "two replicas have the row, but this node has not stored it"
     );
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), DONE);
     assert!(harness.shell.locks.is_empty());
     let record = harness.shell.record.clone().unwrap();
@@ -94,7 +94,7 @@ fn consecutive_writes_build_on_the_cell_of_this_node() {
 
 #[test]
 fn a_fallback_builds_on_its_own_cell_even_if_other_nodes_serve_its_read() {
-    let mut harness = Harness::with(6, |replicas| !replicas.contains(&super::NodeId(1)));
+    let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&super::NodeId(1)));
     // A peer believes that all replicas are down, and forwards to this node. This node sees them alive and
     // reads from them, but they lack its own cell.
     let own = siblings(ACTOR, 7, Version::ZERO, b"before");
@@ -109,7 +109,7 @@ fn a_fallback_builds_on_its_own_cell_even_if_other_nodes_serve_its_read() {
                 harness.serve(node, &Record::ABSENT);
             }
         }
-        harness.commit(true);
+        harness.commit_batch(true);
     }
     let record = harness.shell.record.clone().unwrap();
     assert_eq!(values(&record), [&b"after"[..], b"before"]);
@@ -127,18 +127,18 @@ fn a_node_whose_store_has_failed_writes_no_siblings() {
 #[test]
 fn the_row_is_newer_than_every_version_in_the_context() {
     let mut harness = Harness::new();
-    let ahead = (WALL.0 + 400) << 16;
+    let ahead = (WALL_CLOCK.0 + 400) << 16;
     let seen = CausalContext::of(&value(ahead, b"set elsewhere"));
     let stored = value(5, b"older");
     harness.shell.record = Some(stored.clone());
     put(&mut harness, &seen, b"new");
     let peer = harness.shell.sent[0].to.0;
     harness.serve(peer, &stored);
-    let written = &harness.shell.applies[0].1;
+    let written = &harness.shell.row_batch[0].1;
     let cell = written.sibling_cells().next().unwrap();
     assert_eq!(cell.base, version(ahead), "the cell is based on the version in the context");
     assert!(cell.version > version(ahead));
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(
         values(&harness.shell.record.clone().unwrap()),
         [b"new"],
@@ -150,13 +150,16 @@ fn the_row_is_newer_than_every_version_in_the_context() {
 fn a_context_beyond_the_allowed_clock_drift_is_rejected() {
     for (ahead_ms, is_rejected) in [(400, false), (600, true), (u64::MAX >> 20, true)] {
         let mut harness = Harness::new();
-        let seen = CausalContext::of(&value((WALL.0 + ahead_ms) << 16, b"set elsewhere"));
+        let seen = CausalContext::of(&value((WALL_CLOCK.0 + ahead_ms) << 16, b"set elsewhere"));
         let tag = put(&mut harness, &seen, b"new");
         let peer = harness.shell.sent[0].to.0;
         harness.serve(peer, &Record::ABSENT);
-        assert_eq!(harness.requests(2).iter().any(|(_, m)| matches!(m, Message::Apply { .. })), !is_rejected);
+        assert_eq!(
+            harness.requests(2).iter().any(|(_, message)| matches!(message, Message::Apply { .. })),
+            !is_rejected
+        );
         if !is_rejected {
-            harness.commit(true);
+            harness.commit_batch(true);
             harness.serve(2, &Record::ABSENT);
         }
         let expected = if is_rejected { Outcome::Rejected(RmwError::ContextAhead) } else { DONE };

@@ -3,9 +3,11 @@
 
 use gyre_storage::{Body, Cell, ElementId, ElementKind, Hlc, KeyRef, Patch, Record, Row, Version};
 
-use super::{ALL, FORWARDED, Harness, LINK, ONE, QUORUM, counter, timeout, unavailable, value, version};
+use super::{
+    ALL, Harness, LINK, ONE, PEER_REQUEST_ID, QUORUM, counter, timeout, unavailable, value, version,
+};
 use crate::coordinator::Tag;
-use crate::level::{Level, Quorums};
+use crate::level::{Level, QuorumMode};
 use crate::message::{HintTargets, Levels, Message, RequestId};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
@@ -18,7 +20,7 @@ fn harness() -> (Harness, Vec<NodeId>) {
 }
 
 fn harness_with(is_suitable: impl Fn(&[NodeId]) -> bool) -> (Harness, Vec<NodeId>) {
-    let harness = Harness::with(6, is_suitable);
+    let harness = Harness::with_nodes(6, is_suitable);
     let slot = KeyRef::new(0, harness.key.as_bytes()).slot();
     let ring_order = harness.replicas.iter().copied().chain(harness.core.env.ring.fallbacks(slot)).collect();
     (harness, ring_order)
@@ -66,17 +68,17 @@ fn while_all_replicas_are_alive_there_are_no_fallbacks_or_hints() {
 #[test]
 fn the_next_node_clockwise_is_the_fallback_and_counts_toward_the_quorum() {
     let (mut harness, ring_order) = harness();
-    harness.down(ring_order[1].0);
+    harness.disconnect(ring_order[1].0);
     let tag = harness.set(b"v", ALL);
     assert_eq!(harness.hints_sent(ring_order[3]), [ring_order[1]]);
     assert!(harness.hints_sent(ring_order[2]).is_empty() && harness.shell.hints.is_empty());
     assert!(harness.is_idle(ring_order[1]) && harness.is_idle(ring_order[4]));
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.serve(ring_order[2].0, &Record::ABSENT);
     assert!(harness.is_pending(tag));
     harness.serve(ring_order[3].0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
-    assert_eq!(harness.replicated(tag), (3, true));
+    assert_eq!(harness.ack_state(tag), (3, true));
     assert!(
         harness.shell.hints.is_empty() && harness.hints_requested().is_empty(),
         "one hint holder is enough"
@@ -87,7 +89,7 @@ fn the_next_node_clockwise_is_the_fallback_and_counts_toward_the_quorum() {
 fn fallbacks_are_distinct_alive_and_in_ring_order() {
     let (mut harness, ring_order) = harness();
     for node in [ring_order[1], ring_order[2], ring_order[4]] {
-        harness.down(node.0);
+        harness.disconnect(node.0);
     }
     harness.set(b"v", QUORUM);
     assert_eq!(harness.hints_sent(ring_order[3]), [ring_order[1]]);
@@ -98,7 +100,7 @@ fn fallbacks_are_distinct_alive_and_in_ring_order() {
 fn a_suspected_peer_counts_as_down_but_its_late_reply_still_counts() {
     let (mut harness, ring_order) = harness();
     let tag = harness.set(b"v", ALL);
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.core.suspect(ring_order[1]);
     harness.serve(ring_order[2].0, &Record::ABSENT);
     harness.serve(ring_order[1].0, &Record::ABSENT);
@@ -116,7 +118,7 @@ fn a_suspected_peer_counts_as_down_but_its_late_reply_still_counts() {
 fn a_peer_is_alive_only_if_it_is_linked_and_not_suspected() {
     let (mut harness, ring_order) = harness();
     harness.core.suspect(ring_order[1]);
-    harness.down(ring_order[1].0);
+    harness.disconnect(ring_order[1].0);
     harness.core.clear_suspicion(ring_order[1]);
     assert!(!harness.core.live_peers().contains(&ring_order[1]));
     harness.core.suspect(ring_order[1]);
@@ -127,14 +129,14 @@ fn a_peer_is_alive_only_if_it_is_linked_and_not_suspected() {
 #[test]
 fn a_strict_write_uses_no_fallback_and_stores_the_hint_on_a_replica() {
     let (mut harness, ring_order) = harness();
-    harness.down(ring_order[1].0);
+    harness.disconnect(ring_order[1].0);
     let tag = harness.set(b"v", STRICT);
     assert!(harness.is_idle(ring_order[3]) && harness.hints_sent(ring_order[2]).is_empty());
     assert_eq!(harness.local_hints(), [ring_order[1]], "this node is the preferred hint holder");
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.serve(ring_order[2].0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
-    harness.down(ring_order[2].0);
+    harness.disconnect(ring_order[2].0);
     let tag = harness.set(b"v", STRICT);
     assert_eq!(harness.outcome(tag), unavailable(2, 1));
     let tag = harness.set(b"v", QUORUM);
@@ -145,12 +147,12 @@ fn a_strict_write_uses_no_fallback_and_stores_the_hint_on_a_replica() {
 fn without_a_fallback_a_live_replica_stores_the_hint() {
     // With three nodes there is no fallback.
     let mut harness = Harness::new();
-    harness.down(2);
+    harness.disconnect(2);
     harness.set(b"v", QUORUM);
     assert_eq!(harness.local_hints(), [NodeId(2)]);
     // This node is not a replica, so the first live replica stores the hint.
     let (mut harness, ring_order) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
-    harness.down(ring_order[0].0);
+    harness.disconnect(ring_order[0].0);
     harness.set(b"v", STRICT);
     assert_eq!(harness.hints_sent(ring_order[1]), [ring_order[0]]);
     assert!(harness.hints_sent(ring_order[2]).is_empty() && harness.shell.hints.is_empty());
@@ -159,11 +161,11 @@ fn without_a_fallback_a_live_replica_stores_the_hint() {
 #[test]
 fn nothing_is_sent_when_too_few_nodes_are_alive_even_with_fallbacks() {
     let (mut harness, ring_order) = harness();
-    ring_order[1..].iter().for_each(|node| harness.down(node.0));
+    ring_order[1..].iter().for_each(|node| harness.disconnect(node.0));
     let tag = harness.set(b"v", QUORUM);
     assert_eq!(harness.outcome(tag), unavailable(2, 1));
     assert!(
-        harness.shell.sent.is_empty() && harness.shell.applies.is_empty() && harness.shell.hints.is_empty()
+        harness.shell.sent.is_empty() && harness.shell.row_batch.is_empty() && harness.shell.hints.is_empty()
     );
     let tag = harness.read(QUORUM);
     assert_eq!(harness.outcome(tag), unavailable(2, 1));
@@ -173,12 +175,12 @@ fn nothing_is_sent_when_too_few_nodes_are_alive_even_with_fallbacks() {
 fn the_coordinator_itself_may_be_a_fallback() {
     let (mut harness, ring_order) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
     for node in ring_order.iter().filter(|node| **node != NodeId(1)) {
-        harness.down(node.0);
+        harness.disconnect(node.0);
     }
     let tag = harness.set(b"v", ONE);
-    assert_eq!(harness.shell.applies.len(), 1);
+    assert_eq!(harness.shell.row_batch.len(), 1);
     assert_eq!(harness.local_hints().len(), 3, "the only live node stores the hints for all replicas");
-    harness.commit(true);
+    harness.commit_batch(true);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     let tag = harness.read(ONE);
     assert!(matches!(harness.outcome(tag), Outcome::Record(record) if !record.is_absent()));
@@ -188,11 +190,11 @@ fn the_coordinator_itself_may_be_a_fallback() {
 fn a_hint_is_stored_at_the_deadline_for_a_replica_that_does_not_reply() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.serve(2, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     assert!(harness.shell.hints.is_empty());
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!(harness.local_hints(), [NodeId(3)]);
     assert_eq!(harness.core.statistics().hints_late, 1);
 }
@@ -201,9 +203,9 @@ fn a_hint_is_stored_at_the_deadline_for_a_replica_that_does_not_reply() {
 fn a_hint_is_stored_immediately_for_a_replica_that_rejects_or_disconnects() {
     let mut harness = Harness::new();
     harness.set(b"v", QUORUM);
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.reject(2);
-    harness.down(3);
+    harness.disconnect(3);
     assert_eq!(harness.local_hints(), [NodeId(2), NodeId(3)], "the write has failed, but one replica has it");
 }
 
@@ -212,7 +214,7 @@ fn a_coordinator_without_the_row_stores_the_hint_on_a_node_that_has_it() {
     let (mut harness, ring_order) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
     harness.set(b"v", ONE);
     harness.serve(ring_order[1].0, &Record::ABSENT);
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!(harness.hints_requested(), [(ring_order[1], ring_order[0]), (ring_order[1], ring_order[2])]);
     assert!(harness.shell.hints.is_empty() && harness.shell.dropped_hints == 0);
 }
@@ -223,18 +225,18 @@ fn a_hint_that_cannot_be_sent_is_reported_as_dropped() {
     harness.set(b"v", ONE);
     harness.serve(ring_order[1].0, &Record::ABSENT);
     harness.shell.full_queues.insert(ring_order[1]);
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!((harness.shell.dropped_hints, harness.hints_requested().len()), (2, 0));
 }
 
 #[test]
 fn another_node_stores_the_hint_if_the_fallback_does_not_reply() {
     let (mut harness, ring_order) = harness();
-    harness.down(ring_order[1].0);
+    harness.disconnect(ring_order[1].0);
     harness.set(b"v", ONE);
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.serve(ring_order[2].0, &Record::ABSENT);
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!(harness.local_hints(), [ring_order[1]], "the fallback did not acknowledge");
 }
 
@@ -242,7 +244,7 @@ fn another_node_stores_the_hint_if_the_fallback_does_not_reply() {
 fn a_write_that_no_node_acknowledged_leaves_no_hint() {
     let (mut harness, _) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
     let tag = harness.set(b"v", ONE);
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), timeout(1, 0));
     assert!(harness.shell.hints.is_empty() && harness.hints_requested().is_empty());
 }
@@ -253,14 +255,14 @@ fn above_the_limit_of_background_writes_hints_are_stored_immediately() {
     harness.core.env.config.background_writes_max = 1;
     for expected_hints in [0, 2] {
         harness.set(b"v", ONE);
-        harness.commit(true);
+        harness.commit_batch(true);
         assert_eq!(harness.local_hints().len(), expected_hints);
     }
     let tag = harness.rmw(&Rmw::Append { value: b"x", bytes_max: 100 }, (ONE, ONE));
-    harness.commit(true);
+    harness.commit_batch(true);
     assert!(!harness.is_pending(tag));
     assert_eq!((harness.local_hints().len(), harness.shell.locks.len()), (4, 0));
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!(harness.local_hints().len(), 6, "only the background write adds hints at its deadline");
     assert_eq!(harness.shell.dropped_hints, 0);
 }
@@ -269,11 +271,11 @@ fn above_the_limit_of_background_writes_hints_are_stored_immediately() {
 fn a_read_uses_fallbacks_only_when_too_few_replicas_are_alive() {
     let (mut harness, ring_order) = harness();
     harness.shell.record = Some(value(1, b"v"));
-    harness.down(ring_order[1].0);
+    harness.disconnect(ring_order[1].0);
     harness.read(QUORUM);
     assert!(harness.is_idle(ring_order[3]) && !harness.is_idle(ring_order[2]));
     harness.serve(ring_order[2].0, &value(1, b"v"));
-    harness.down(ring_order[2].0);
+    harness.disconnect(ring_order[2].0);
     let tag = harness.read(QUORUM);
     assert!(harness.is_pending(tag));
     harness.serve(ring_order[3].0, &Record::ABSENT);
@@ -293,9 +295,9 @@ fn a_read_uses_fallbacks_only_when_too_few_replicas_are_alive() {
 #[test]
 fn a_read_at_level_one_is_not_hedged_to_a_fallback() {
     let (mut harness, ring_order) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
-    harness.down(ring_order[0].0);
+    harness.disconnect(ring_order[0].0);
     let tag = harness.read(ONE);
-    harness.wait(100);
+    harness.advance_ms(100);
     assert!(
         !harness.is_idle(ring_order[1]) && !harness.is_idle(ring_order[2]),
         "the other replica is contacted"
@@ -306,11 +308,11 @@ fn a_read_at_level_one_is_not_hedged_to_a_fallback() {
 #[test]
 fn a_fallback_is_the_primary_only_when_no_replica_is_alive() {
     let (mut harness, ring_order) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
-    harness.down(ring_order[0].0);
+    harness.disconnect(ring_order[0].0);
     harness.rmw(&ADD, (QUORUM, QUORUM));
     assert!(matches!(harness.requests(ring_order[1].0)[..], [(_, Message::Rmw { .. })]));
-    harness.down(ring_order[1].0);
-    harness.down(ring_order[2].0);
+    harness.disconnect(ring_order[1].0);
+    harness.disconnect(ring_order[2].0);
     let tag = harness.rmw(&ADD, (QUORUM, QUORUM));
     let primary = ring_order[3];
     if primary == NodeId(1) {
@@ -319,7 +321,7 @@ fn a_fallback_is_the_primary_only_when_no_replica_is_alive() {
         assert!(matches!(harness.requests(primary.0)[..], [(_, Message::Rmw { .. })]));
     }
     assert!(harness.is_pending(tag));
-    let levels = Levels { read: QUORUM, write: QUORUM, quorums: Quorums::Strict };
+    let levels = Levels { read: QUORUM, write: QUORUM, quorum_mode: QuorumMode::Strict };
     let tag = harness.rmw(&ADD, levels);
     assert_eq!(harness.outcome(tag), unavailable(2, 0));
 }
@@ -329,16 +331,16 @@ fn a_node_that_has_just_started_or_resumed_does_not_replace_a_majority_with_fall
     for has_resumed in [false, true] {
         let (mut harness, ring_order) = harness_with(|replicas| replicas[0] == NodeId(1));
         if has_resumed {
-            harness.wait(300);
+            harness.advance_ms(300);
         } else {
             harness.core.env.peers.settled_at = None;
         }
-        harness.wait(if has_resumed { 6_000 } else { 300 });
-        harness.down(ring_order[1].0);
-        harness.down(ring_order[2].0);
+        harness.advance_ms(if has_resumed { 6_000 } else { 300 });
+        harness.disconnect(ring_order[1].0);
+        harness.disconnect(ring_order[2].0);
         let tag = harness.rmw(&ADD, (QUORUM, QUORUM));
         assert_eq!(harness.outcome(tag), unavailable(2, 1));
-        (0..10).for_each(|_| harness.wait(300));
+        (0..10).for_each(|_| harness.advance_ms(300));
         let tag = harness.rmw(&ADD, (QUORUM, QUORUM));
         assert!(harness.is_pending(tag));
     }
@@ -359,9 +361,9 @@ fn a_non_replica_that_receives_an_rmw_acts_as_a_fallback_and_stores_a_hint() {
     assert!(harness.is_idle(ring_order[2]) && harness.hints_sent(ring_order[0]).is_empty());
     harness.serve(ring_order[0].0, &theirs);
     let result = Ok(RmwReply::Integer(42));
-    harness.commit(true);
+    harness.commit_batch(true);
     assert!(
-        matches!(&harness.responses()[..], [Message::RmwResult { request: FORWARDED, result: sent, .. }] if *sent == result)
+        matches!(&harness.responses()[..], [Message::RmwResult { request: PEER_REQUEST_ID, result: sent, .. }] if *sent == result)
     );
 }
 
@@ -370,17 +372,17 @@ fn an_increment_replies_and_unlocks_before_it_stores_hints_for_slow_replicas() {
     let mut harness = Harness::new();
     let tag = harness.rmw(&ADD, (QUORUM, QUORUM));
     harness.serve(2, &Record::ABSENT);
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Integer(2)));
     assert!(harness.shell.locks.is_empty() && harness.core.in_flight() == 0);
     assert!(harness.shell.hints.is_empty());
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!(harness.local_hints(), [NodeId(3)]);
     let tag = harness.rmw(&ADD, (ONE, ONE));
-    harness.commit(true);
+    harness.commit_batch(true);
     // Node 3 has not yet replied to the first increment.
     [2, 3, 3].into_iter().for_each(|node| harness.serve(node, &Record::ABSENT));
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!(
         (harness.local_hints().len(), harness.is_pending(tag)),
         (1, false),
@@ -392,8 +394,8 @@ fn an_increment_replies_and_unlocks_before_it_stores_hints_for_slow_replicas() {
 fn an_rmw_that_times_out_stores_hints_for_its_row() {
     let mut harness = Harness::new();
     let tag = harness.rmw(&Rmw::Append { value: b"x", bytes_max: 100 }, (ONE, QUORUM));
-    harness.commit(true);
-    harness.wait(2_000);
+    harness.commit_batch(true);
+    harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
     assert_eq!(harness.local_hints(), [NodeId(2), NodeId(3)]);
     assert!(harness.shell.locks.is_empty());
@@ -473,7 +475,7 @@ fn a_handoff_waits_for_the_disk_and_ends_immediately_for_an_absent_key() {
     harness.shell.record = None;
     let tag = replay(&mut harness, 2);
     let ticket = harness.shell.disk_reads[0];
-    harness.core.local_record(&mut harness.shell, harness.now, ticket, Some(value(5, b"v")));
+    harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(value(5, b"v")));
     harness.serve(2, &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Replayed(value(5, b"v")));
     harness.shell.record = Some(Record::ABSENT);
@@ -490,10 +492,10 @@ fn a_handoff_fails_when_the_target_is_down_rejects_it_or_does_not_reply() {
     harness.reject(2);
     assert_eq!(harness.outcome(tag), failed);
     let tag = replay(&mut harness, 2);
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), failed);
     let tag = replay(&mut harness, 3);
-    harness.down(3);
+    harness.disconnect(3);
     assert_eq!(harness.outcome(tag), failed);
     let tag = replay(&mut harness, 3);
     assert_eq!(harness.outcome(tag), unavailable(1, 0));
@@ -503,14 +505,14 @@ fn a_handoff_fails_when_the_target_is_down_rejects_it_or_does_not_reply() {
 /// during the first.
 #[test]
 fn each_outage_of_a_majority_of_replicas_gets_a_new_writer_id() {
-    let mut harness = Harness::with(6, |replicas| !replicas.contains(&NodeId(1)));
+    let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
     let writer_id = |harness: &Harness| harness.core.writer_id(KeyRef::new(0, harness.key.as_bytes()));
     let (healthy, replicas) = (writer_id(&harness), harness.replicas.clone());
     let mut used = vec![healthy];
     for _ in 0..3 {
-        harness.down(replicas[0].0);
+        harness.disconnect(replicas[0].0);
         assert_eq!(writer_id(&harness), healthy, "a majority still holds the earlier writes");
-        harness.down(replicas[1].0);
+        harness.disconnect(replicas[1].0);
         assert!(!used.contains(&writer_id(&harness)));
         used.push(writer_id(&harness));
         replicas[..2].iter().for_each(|&replica| harness.core.peer_up(&mut harness.shell, replica));

@@ -10,24 +10,24 @@ use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::rmw::{Rmw, RmwReply};
 
-const LEVELS: Levels = Levels { read: QUORUM, write: QUORUM, quorums: crate::level::Quorums::Sloppy };
+const LEVELS: Levels = Levels { read: QUORUM, write: QUORUM, quorum_mode: crate::level::QuorumMode::Sloppy };
 
-fn full(needed: usize, with_space: usize) -> Outcome {
+fn disk_full(needed: usize, with_space: usize) -> Outcome {
     Outcome::Failed(Failure::DiskFull { needed, with_space })
 }
 
 #[test]
-fn a_full_node_receives_no_values_and_a_fallback_stores_its_hint() {
-    let mut harness = Harness::with(4, |replicas| replicas[0] == NodeId(1));
+fn a_node_with_a_full_disk_receives_no_values_and_a_fallback_stores_its_hint() {
+    let mut harness = Harness::with_nodes(4, |replicas| replicas[0] == NodeId(1));
     let (owner, other) = (harness.replicas[1], harness.replicas[2]);
     let fourth = (2..=4).map(NodeId).find(|node| !harness.replicas.contains(node)).unwrap();
-    harness.core.set_full(owner, true);
+    harness.core.set_disk_full(owner, true);
     let tag = harness.set(b"v", QUORUM);
     assert!(harness.requests(owner.0).is_empty());
     let requests = harness.requests(fourth.0);
     let [(_, Message::Apply { hints, .. })] = &requests[..] else { panic!("{requests:?}") };
     assert_eq!(hints.iter().collect::<Vec<_>>(), [owner]);
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.serve(other.0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     // The node with the full disk has missed that write, so reads use other replicas. It still receives
@@ -39,25 +39,25 @@ fn a_full_node_receives_no_values_and_a_fallback_stores_its_hint() {
     harness.core.write(&mut harness.shell, harness.now, tag, key, None, None, QUORUM);
     harness.serve(owner.0, &Record::ABSENT);
     assert!(harness.is_pending(tag), "the acknowledgment of a full node does not count");
-    harness.core.set_full(owner, false);
+    harness.core.set_disk_full(owner, false);
     harness.set(b"w", QUORUM);
     assert_eq!(harness.requests(owner.0).len(), 1);
 }
 
 #[test]
-fn with_too_many_full_replicas_writes_fail_but_reads_and_deletions_succeed() {
+fn with_too_many_full_disks_writes_fail_but_reads_and_deletions_succeed() {
     for is_local in [true, false] {
         let mut harness = Harness::new();
         if is_local {
-            harness.core.set_store(StoreHealth::Full);
+            harness.core.set_store_health(StoreHealth::Full);
         } else {
-            harness.core.set_full(NodeId(3), true);
+            harness.core.set_disk_full(NodeId(3), true);
         }
-        harness.core.set_full(NodeId(2), true);
+        harness.core.set_disk_full(NodeId(2), true);
         let stored = value(7, b"old");
         harness.shell.record = Some(stored.clone());
         let set = harness.set(b"v", QUORUM);
-        assert_eq!(harness.outcome(set), full(2, 1));
+        assert_eq!(harness.outcome(set), disk_full(2, 1));
         assert!(harness.shell.sent.is_empty());
         let append = harness.rmw(&Rmw::Append { value: b"v", bytes_max: 100 }, LEVELS);
         if is_local {
@@ -65,8 +65,8 @@ fn with_too_many_full_replicas_writes_fail_but_reads_and_deletions_succeed() {
             let reason = Reason::DiskFull { needed: 2, with_space: 1 };
             harness.reply(3, |_, request| Message::Failed { request, reason });
         }
-        assert_eq!(harness.outcome(append), full(2, 1));
-        assert!(harness.shell.applies.is_empty() && harness.shell.locks.is_empty());
+        assert_eq!(harness.outcome(append), disk_full(2, 1));
+        assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
 
         let read = harness.read(QUORUM);
         let peer = (2..=3).find(|&node| !harness.requests(node).is_empty()).unwrap();
@@ -76,16 +76,16 @@ fn with_too_many_full_replicas_writes_fail_but_reads_and_deletions_succeed() {
         let delete = harness.rmw(&Rmw::Delete, LEVELS);
         let peer = (2..=3).find(|&node| !harness.requests(node).is_empty()).unwrap();
         harness.serve(peer, &stored);
-        harness.commit(true);
+        harness.commit_batch(true);
         assert_eq!(harness.outcome(delete), Outcome::Modified(RmwReply::Integer(1)));
     }
 }
 
 #[test]
-fn a_level_that_even_full_replicas_could_not_meet_is_unavailable() {
+fn a_level_that_free_disk_space_would_not_satisfy_is_unavailable() {
     let mut harness = Harness::new();
-    harness.core.set_full(NodeId(2), true);
-    harness.down(3);
+    harness.core.set_disk_full(NodeId(2), true);
+    harness.disconnect(3);
     let tag = harness.set(b"v", ALL);
     assert_eq!(harness.outcome(tag), unavailable(3, 1));
 }
@@ -94,7 +94,7 @@ fn a_level_that_even_full_replicas_could_not_meet_is_unavailable() {
 fn a_node_does_not_use_its_failed_store() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(7, b"stale"));
-    harness.core.set_store(StoreHealth::Failed);
+    harness.core.set_store_health(StoreHealth::Failed);
     let fresh = value(9, b"fresh");
     let (first, second) = (harness.replicas[1].0, harness.replicas[2].0);
     let one = harness.read(ONE);
@@ -109,9 +109,9 @@ fn a_node_does_not_use_its_failed_store() {
     let is_contacted = |node| !harness.requests(node).is_empty();
     assert!(harness.shell.counts.is_empty() && (is_contacted(2) || is_contacted(3)));
     harness.set(b"v", QUORUM);
-    assert!(harness.shell.applies.is_empty());
-    harness.down(2);
-    harness.down(3);
+    assert!(harness.shell.row_batch.is_empty());
+    harness.disconnect(2);
+    harness.disconnect(3);
     let one = harness.read(ONE);
     assert_eq!(harness.outcome(one), unavailable(1, 0));
 }

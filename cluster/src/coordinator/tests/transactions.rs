@@ -7,12 +7,12 @@ use crate::coordinator::locks::{LockRequest, WaitPolicy};
 use crate::coordinator::{OpId, Shell, Tag};
 use crate::gossip::StoreHealth;
 use crate::key::KeyBuf;
-use crate::level::Quorums;
+use crate::level::QuorumMode;
 use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest};
-use crate::transaction::{Intent, Members, Part, TransactionId};
+use crate::transaction::{Intent, Part, TransactionId, TransactionMembers};
 
 pub(super) const COMMITTED: PaxosReply = PaxosReply::Decided(Decision::Commit);
 
@@ -31,13 +31,13 @@ pub(super) fn id(started_at: u64) -> TransactionId {
     TransactionId(Version { hlc: Hlc(started_at), node: 2 })
 }
 
-pub(super) fn members() -> Members {
+pub(super) fn members() -> TransactionMembers {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
-    Members { acceptors: nodes.clone(), nodes, slot: 0, epoch: 0 }
+    TransactionMembers { acceptors: nodes.clone(), nodes, slot: 0, epoch: 0 }
 }
 
 impl Harness {
-    pub(super) fn commit_all(&mut self, parts: Vec<Part>, retry_id: Option<RequestId>) -> Tag {
+    pub(super) fn commit_transaction(&mut self, parts: Vec<Part>, retry_id: Option<RequestId>) -> Tag {
         let tag = self.tag();
         self.core.commit(&mut self.shell, self.now, tag, parts, (QUORUM, QUORUM), false, retry_id);
         tag
@@ -48,7 +48,7 @@ impl Harness {
         vec![part(&self.key, record, true), part("other", record, true)]
     }
 
-    pub(super) fn prepares(&mut self, node: u64) {
+    pub(super) fn reply_prepared(&mut self, node: u64) {
         self.reply(node, |message, request| {
             assert!(matches!(message, Message::Prepare { .. }), "{message:?}");
             Message::Prepared { request }
@@ -57,7 +57,7 @@ impl Harness {
 
     /// Asserts that `node` was sent `expected`, and delivers its `reply`.
     #[track_caller]
-    pub(super) fn votes(&mut self, node: u64, expected: PaxosRequest, reply: PaxosReply) {
+    pub(super) fn reply_to_paxos(&mut self, node: u64, expected: PaxosRequest, reply: PaxosReply) {
         let requests = self.requests(node);
         assert!(
             matches!(requests.first(), Some((_, Message::Paxos { step, .. })) if *step == expected),
@@ -73,20 +73,20 @@ impl Harness {
     /// Node 2 asks this node to prepare `parts` of transaction [`id`]`(started_at)`, with `started_at` as the
     /// request ID.
     pub(super) fn receive_prepare(&mut self, started_at: u64, parts: Vec<Part>) {
-        let (id, quorums, members) = (id(started_at), Quorums::Strict, Some(members()));
+        let (id, quorum_mode, members) = (id(started_at), QuorumMode::Strict, Some(members()));
         let bytes =
-            Intent { id, started_at: Hlc(started_at), total_bytes: 0, quorums, members, parts }.encode();
+            Intent { id, started_at: Hlc(started_at), total_bytes: 0, quorum_mode, members, parts }.encode();
         self.receive_from(2, Message::Prepare { request: RequestId(started_at), bytes: &bytes });
     }
 
     /// Like `receive_prepare`, for writes of `keys`. Also commits the batch.
     pub(super) fn prepare_keys(&mut self, started_at: u64, keys: &[&str]) {
         self.receive_prepare(started_at, keys.iter().map(|key| part(key, &Record::ABSENT, true)).collect());
-        self.commit(true);
+        self.commit_batch(true);
     }
 
     /// `node` sends `step` for transaction [`id`]`(started_at)`.
-    pub(super) fn paxos_from(&mut self, node: u64, started_at: u64, step: PaxosRequest) {
+    pub(super) fn receive_paxos(&mut self, node: u64, started_at: u64, step: PaxosRequest) {
         let members = step.creates_record().then(members);
         self.receive_from(
             node,
@@ -104,8 +104,8 @@ impl Harness {
 
     /// Grants released locks to their waiters.
     pub(super) fn deliver_granted_locks(&mut self) {
-        while let Some((op, hash)) = self.shell.granted.pop() {
-            self.core.locked(&mut self.shell, self.now, op, hash);
+        while let Some((op, hash)) = self.shell.granted_locks.pop() {
+            self.core.on_locked(&mut self.shell, self.now, op, hash);
         }
     }
 
@@ -120,8 +120,8 @@ impl Harness {
     /// Asserts that no transaction state remains, in memory or on disk.
     #[track_caller]
     pub(super) fn assert_clean(&mut self) {
-        self.wait(20);
-        self.commit(true);
+        self.advance_ms(20);
+        self.commit_batch(true);
         assert!(self.core.env.config.transactions.is_empty() && self.shell.locks.is_empty());
         assert_eq!((self.shell.log.len(), self.core.in_flight()), (0, 0));
     }
@@ -130,80 +130,81 @@ impl Harness {
 #[test]
 fn three_replicas_commit_in_two_rounds() {
     let mut harness = Harness::new();
-    let tag = harness.commit_all(harness.two_writes(&Record::ABSENT), None);
-    harness.prepares(2);
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    harness.reply_prepared(2);
     assert!(harness.requests(2).is_empty(), "no vote is requested before this node's vote is on disk");
-    harness.commit(true);
-    assert!(harness.shell.log.len() == 2 && harness.shell.applies.is_empty());
-    harness.votes(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
-    assert!(harness.shell.applies.len() == 2 && harness.is_pending(tag));
-    harness.commit(true);
+    harness.commit_batch(true);
+    assert!(harness.shell.log.len() == 2 && harness.shell.row_batch.is_empty());
+    harness.reply_to_paxos(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
+    assert!(harness.shell.row_batch.len() == 2 && harness.is_pending(tag));
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Committed);
     assert!(harness.shell.locks.is_empty());
-    harness.prepares(3);
-    harness.votes(3, PaxosRequest::Decide(Decision::Commit), COMMITTED);
+    harness.reply_prepared(3);
+    harness.reply_to_paxos(3, PaxosRequest::Decide(Decision::Commit), COMMITTED);
     assert!([2, 3].iter().all(|node| matches!(harness.requests(*node)[..], [(_, Message::Forget { .. })])));
     harness.assert_clean();
 }
 
 #[test]
 fn a_single_replica_commits_in_one_batch_without_a_log() {
-    let mut harness = Harness::with(1, |_| true);
-    let tag = harness.commit_all(harness.two_writes(&Record::ABSENT), None);
-    assert!(harness.shell.applies.len() == 2 && harness.shell.log_batch.is_empty());
-    harness.commit(true);
+    let mut harness = Harness::with_nodes(1, |_| true);
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    assert!(harness.shell.row_batch.len() == 2 && harness.shell.log_batch.is_empty());
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Committed);
     harness.assert_clean();
 }
 
 #[test]
 fn large_values_are_applied_only_after_the_intent_and_the_decision_are_on_disk() {
-    let mut harness = Harness::with(1, |_| true);
+    let mut harness = Harness::with_nodes(1, |_| true);
     let mut parts = harness.two_writes(&Record::ABSENT);
     parts[0].rows = value(REQUESTED_AT.0, &vec![7; 3 << 20]);
-    let tag = harness.commit_all(parts, None);
+    let tag = harness.commit_transaction(parts, None);
     for entries in [4, 1] {
-        assert_eq!((harness.shell.log_batch.len(), harness.shell.applies.len()), (entries, 0));
-        harness.commit(true);
+        assert_eq!((harness.shell.log_batch.len(), harness.shell.row_batch.len()), (entries, 0));
+        harness.commit_batch(true);
     }
-    assert!(harness.shell.applies.len() == 2 && harness.is_pending(tag));
-    harness.commit(true);
+    assert!(harness.shell.row_batch.len() == 2 && harness.is_pending(tag));
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Committed);
     harness.assert_clean();
 }
 
 #[test]
-fn a_changed_key_is_stale_and_stays_locked_for_the_next_attempt() {
+fn a_changed_key_aborts_the_attempt_and_stays_locked_for_the_next() {
     let mut harness = Harness::new();
-    let tag = harness.commit_all(harness.two_writes(&value(1, b"old")), None);
+    let tag = harness.commit_transaction(harness.two_writes(&value(1, b"old")), None);
     assert!(harness.shell.sent.is_empty() && harness.shell.locks.len() == 2);
-    let tag = harness.commit_all(harness.two_writes(&Record::ABSENT), Some(harness.expect_stale(tag)));
+    let tag =
+        harness.commit_transaction(harness.two_writes(&Record::ABSENT), Some(harness.expect_stale(tag)));
     for node in [2, 3] {
         harness.reply(node, |_, request| Message::Conflict { request });
     }
-    assert!(harness.shell.applies.is_empty() && harness.shell.locks.is_empty());
-    harness.commit_all(vec![], Some(harness.expect_stale(tag)));
+    assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
+    harness.commit_transaction(vec![], Some(harness.expect_stale(tag)));
     harness.assert_clean();
 }
 
 #[test]
 fn locks_reserved_for_a_retry_are_released_if_none_follows() {
     let mut harness = Harness::new();
-    harness.commit_all(harness.two_writes(&value(1, b"old")), None);
-    harness.wait(2_000);
+    harness.commit_transaction(harness.two_writes(&value(1, b"old")), None);
+    harness.advance_ms(2_000);
     harness.assert_clean();
 }
 
 #[test]
 fn with_one_replica_down_a_rejection_ends_the_attempt_at_once() {
     let mut harness = Harness::new();
-    harness.down(3);
-    let tag = harness.commit_all(harness.two_writes(&Record::ABSENT), None);
+    harness.disconnect(3);
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.reply(2, |_, request| Message::Failed { request, reason: Reason::Busy });
     harness.expect_stale(tag);
     assert!(harness.shell.locks.is_empty());
-    harness.down(2);
-    let tag = harness.commit_all(harness.two_writes(&Record::ABSENT), None);
+    harness.disconnect(2);
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     assert_eq!(harness.outcome(tag), unavailable(2, 1));
 }
 
@@ -211,11 +212,11 @@ fn with_one_replica_down_a_rejection_ends_the_attempt_at_once() {
 fn a_transaction_that_only_reads_is_validated_by_a_majority_and_persists_nothing() {
     let mut harness = Harness::new();
     let parts = vec![part(&harness.key, &Record::ABSENT, false), part("other", &Record::ABSENT, false)];
-    let tag = harness.commit_all(parts, None);
+    let tag = harness.commit_transaction(parts, None);
     assert!(harness.is_pending(tag));
-    harness.prepares(3);
+    harness.reply_prepared(3);
     assert_eq!(harness.outcome(tag), Outcome::Committed);
-    assert!(harness.shell.applies.is_empty() && harness.shell.log_batch.is_empty());
+    assert!(harness.shell.row_batch.is_empty() && harness.shell.log_batch.is_empty());
     harness.assert_clean();
 }
 
@@ -225,7 +226,7 @@ fn at_level_one_the_rows_are_written_without_a_prepare() {
     let (tag, parts) = (harness.tag(), harness.two_writes(&Record::ABSENT));
     harness.core.commit(&mut harness.shell, harness.now, tag, parts, (ONE, ONE), false, None);
     assert!(matches!(harness.requests(2)[..], [(_, Message::Repair { .. }), (_, Message::Repair { .. })]));
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.outcome(tag), Outcome::Committed);
     assert!(harness.shell.locks.is_empty() && harness.shell.log.is_empty());
 }
@@ -233,15 +234,19 @@ fn at_level_one_the_rows_are_written_without_a_prepare() {
 #[test]
 fn a_coordinator_with_a_full_disk_commits_with_the_other_replicas() {
     let mut harness = Harness::new();
-    harness.core.set_store(StoreHealth::Full);
-    let tag = harness.commit_all(harness.two_writes(&Record::ABSENT), None);
-    [2, 3].into_iter().for_each(|node| harness.prepares(node));
+    harness.core.set_store_health(StoreHealth::Full);
+    let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
+    [2, 3].into_iter().for_each(|node| harness.reply_prepared(node));
     assert!(harness.shell.log_batch.is_empty(), "it does not vote");
     for node in [2, 3] {
-        harness.votes(node, PaxosRequest::Commit { is_decisive: false }, PaxosReply::Accepted(Ballot::ZERO));
+        harness.reply_to_paxos(
+            node,
+            PaxosRequest::Commit { is_decisive: false },
+            PaxosReply::Accepted(Ballot::ZERO),
+        );
     }
     for node in [2, 3] {
-        harness.votes(node, PaxosRequest::Decide(Decision::Commit), COMMITTED);
+        harness.reply_to_paxos(node, PaxosRequest::Decide(Decision::Commit), COMMITTED);
     }
     assert_eq!(harness.outcome(tag), Outcome::Committed);
 }
@@ -251,7 +256,7 @@ fn a_replica_counts_once_it_has_acknowledged_each_key() {
     let mut harness = Harness::new();
     let (tag, parts) = (harness.tag(), harness.two_writes(&Record::ABSENT));
     harness.core.commit(&mut harness.shell, harness.now, tag, parts, (ONE, ONE), false, None);
-    harness.commit(false);
+    harness.commit_batch(false);
     let request = harness.requests(2)[0].1.request_id().unwrap();
     harness.reply(2, |_, request| Message::Applied { request });
     harness.receive_from(2, Message::Applied { request });
@@ -261,18 +266,18 @@ fn a_replica_counts_once_it_has_acknowledged_each_key() {
 }
 
 #[test]
-fn replicas_that_reject_or_straggle_are_sent_the_rows() {
+fn replicas_that_reject_the_prepare_or_are_slow_receive_the_rows() {
     for is_rejecting in [true, false] {
         let mut harness = Harness::new();
-        harness.commit_all(harness.two_writes(&Record::ABSENT), None);
+        harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
         if is_rejecting {
             harness.reply(3, |_, request| Message::Conflict { request });
         }
-        harness.prepares(2);
-        harness.commit(true);
-        harness.votes(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
-        harness.commit(true);
-        harness.wait(60);
+        harness.reply_prepared(2);
+        harness.commit_batch(true);
+        harness.reply_to_paxos(2, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
+        harness.commit_batch(true);
+        harness.advance_ms(60);
         let count = |is_match: fn(&Message<'_>) -> bool| {
             harness.requests(3).iter().filter(|(_, sent)| is_match(sent)).count()
         };
@@ -283,30 +288,30 @@ fn replicas_that_reject_or_straggle_are_sent_the_rows() {
 
 #[test]
 fn keys_of_different_replicas_need_a_majority_of_each() {
-    let mut harness = Harness::with(6, |replicas| replicas.contains(&NodeId(1)));
+    let mut harness = Harness::with_nodes(6, |replicas| replicas.contains(&NodeId(1)));
     let ring = harness.core.env.ring.clone();
     let replicas = |key: &str| ring.replicas(KeyRef::new(0, key.as_bytes()).slot()).to_vec();
     let is_disjoint = |key: &String| replicas(key).iter().all(|node| !harness.replicas.contains(node));
     let other = (0..10_000).map(|n| format!("other-{n}")).find(is_disjoint).unwrap();
     let parts = vec![part(&other, &Record::ABSENT, true), part(&harness.key, &Record::ABSENT, true)];
-    let tag = harness.commit_all(parts, None);
+    let tag = harness.commit_transaction(parts, None);
     let local_key_replica = harness.replicas.iter().map(|node| node.0).find(|node| *node != 1).unwrap();
     let remote_key_replicas: Vec<u64> = replicas(&other).iter().map(|node| node.0).take(2).collect();
     let Message::Prepare { bytes, .. } = harness.requests(local_key_replica)[0].1 else {
         panic!("no prepare")
     };
     assert_eq!(Intent::decode(bytes).unwrap().parts.len(), 1, "a participant receives only its own keys");
-    harness.prepares(local_key_replica);
-    harness.prepares(remote_key_replicas[0]);
+    harness.reply_prepared(local_key_replica);
+    harness.reply_prepared(remote_key_replicas[0]);
     assert!(harness.shell.log_batch.is_empty(), "one of three is not a majority");
-    harness.prepares(remote_key_replicas[1]);
-    harness.commit(true);
+    harness.reply_prepared(remote_key_replicas[1]);
+    harness.commit_batch(true);
     assert!(harness.requests(remote_key_replicas[0]).is_empty(), "it is not decided yet");
-    harness.votes(local_key_replica, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
-    harness.commit(true);
+    harness.reply_to_paxos(local_key_replica, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
+    harness.commit_batch(true);
     for node in remote_key_replicas {
         assert!(harness.is_pending(tag));
-        harness.votes(node, PaxosRequest::Decide(Decision::Commit), COMMITTED);
+        harness.reply_to_paxos(node, PaxosRequest::Decide(Decision::Commit), COMMITTED);
     }
     assert_eq!(harness.outcome(tag), Outcome::Committed);
 }
@@ -321,14 +326,14 @@ fn a_participant_replies_only_after_persisting_and_applies_all_rows_or_none() {
     assert!(harness.shell.locks.is_empty());
     harness.receive_prepare(5, harness.two_writes(&Record::ABSENT));
     assert_eq!(harness.responses().len(), 1);
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.responses()[1..], [Message::Prepared { request: RequestId(5) }]);
-    harness.paxos_from(2, 5, PaxosRequest::Commit { is_decisive: true });
+    harness.receive_paxos(2, 5, PaxosRequest::Commit { is_decisive: true });
     assert_eq!(
-        (harness.shell.applies.len(), harness.shell.locks.len(), harness.responses().len()),
+        (harness.shell.row_batch.len(), harness.shell.locks.len(), harness.responses().len()),
         (2, 2, 2)
     );
-    harness.commit(true);
+    harness.commit_batch(true);
     assert!(harness.last_vote() == COMMITTED && harness.shell.locks.is_empty());
     harness.receive_from(2, Message::Forget { transaction: id(5) });
     harness.assert_clean();
@@ -338,9 +343,9 @@ fn a_participant_replies_only_after_persisting_and_applies_all_rows_or_none() {
 fn an_intent_that_cannot_be_persisted_is_rejected() {
     let mut harness = Harness::new();
     harness.receive_prepare(5, harness.two_writes(&Record::ABSENT));
-    harness.commit(false);
+    harness.commit_batch(false);
     assert_eq!(harness.responses(), [Message::Failed { request: RequestId(5), reason: Reason::Storage }]);
-    harness.paxos_from(2, 5, PaxosRequest::Commit { is_decisive: true });
+    harness.receive_paxos(2, 5, PaxosRequest::Commit { is_decisive: true });
     assert_eq!(harness.last_vote(), PaxosReply::Rejected(Ballot::ZERO));
     harness.assert_clean();
 }
@@ -349,17 +354,17 @@ fn an_intent_that_cannot_be_persisted_is_rejected() {
 fn the_older_transaction_waits_and_the_younger_is_rejected() {
     let mut harness = Harness::new();
     harness.prepare_keys(5, &["a", "b"]);
-    let (id, quorums, members) =
-        (TransactionId(Version { hlc: Hlc(6), node: 3 }), Quorums::Strict, Some(members()));
+    let (id, quorum_mode, members) =
+        (TransactionId(Version { hlc: Hlc(6), node: 3 }), QuorumMode::Strict, Some(members()));
     let parts = vec![part("b", &Record::ABSENT, true)];
-    let bytes = Intent { id, started_at: Hlc(6), total_bytes: 0, quorums, members, parts }.encode();
+    let bytes = Intent { id, started_at: Hlc(6), total_bytes: 0, quorum_mode, members, parts }.encode();
     harness.receive_from(3, Message::Prepare { request: RequestId(6), bytes: &bytes });
     assert_eq!(harness.responses()[1..], [Message::Failed { request: RequestId(6), reason: Reason::Busy }]);
     harness.prepare_keys(3, &["a", "c"]);
     assert_eq!(harness.responses().len(), 2);
     harness.receive_from(2, Message::Cancel { request: RequestId(5), transaction: self::id(5) });
     harness.deliver_granted_locks();
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(harness.responses()[2..], [Message::Prepared { request: RequestId(3) }]);
 }
 
@@ -372,7 +377,7 @@ fn a_prepare_can_be_canceled_while_it_waits_for_a_lock_or_for_the_disk() {
         harness
             .receive_from(2, Message::Cancel { request: RequestId(started_at), transaction: id(started_at) });
     }
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.deliver_granted_locks();
     assert!(!harness.responses().iter().any(|reply| matches!(reply, Message::Prepared { .. })));
     harness.assert_clean();
@@ -388,11 +393,11 @@ fn a_transaction_that_advances_in_the_lock_queues_outlasts_one_timeout() {
     for &hash in &hashes {
         harness.shell.lock(hash, OpId::default(), LockRequest::for_rmw(NodeId(1), 0, WaitPolicy::Any));
     }
-    let tag = harness.commit_all(parts, None);
+    let tag = harness.commit_transaction(parts, None);
     harness.shell.unlock(hashes[0]);
     harness.deliver_granted_locks();
-    harness.wait(timeout_ms);
+    harness.advance_ms(timeout_ms);
     assert!(harness.is_pending(tag));
-    harness.wait(timeout_ms);
+    harness.advance_ms(timeout_ms);
     assert_eq!(harness.outcome(tag), Outcome::Failed(Failure::NoPrimary));
 }

@@ -35,7 +35,7 @@ impl Harness {
     pub(super) fn run_for(&mut self, time: Duration) {
         let end = self.now.mono + time;
         while self.now.mono < end {
-            self.wait(TICK_MS);
+            self.advance_ms(TICK_MS);
         }
     }
 
@@ -52,7 +52,7 @@ const CHECK_DELAY_MAX: Duration = Duration::from_millis(60);
 
 #[test]
 fn a_peer_with_a_stalled_link_is_skipped_until_it_responds() {
-    let mut harness = Harness::with(6, |replicas| replicas[0] == NodeId(1));
+    let mut harness = Harness::with_nodes(6, |replicas| replicas[0] == NodeId(1));
     let frozen = harness.replicas[1].0;
     harness.set(b"v", QUORUM);
     harness.freeze([frozen]);
@@ -79,7 +79,7 @@ fn an_idle_worker_detects_an_unresponsive_peer_without_a_request() {
     let end = harness.now.mono + IDLE_TICK + UNRESPONSIVE_AFTER + CHECK_DELAY_MAX;
     while harness.now.mono < end {
         let idle = harness.core.next_deadline().is_none();
-        harness.wait(if idle { u64::try_from(IDLE_TICK.as_millis()).unwrap() } else { TICK_MS });
+        harness.advance_ms(if idle { u64::try_from(IDLE_TICK.as_millis()).unwrap() } else { TICK_MS });
     }
     assert!(!harness.is_live(2) && harness.is_live(3));
 }
@@ -96,7 +96,7 @@ fn if_no_peer_responds_the_full_stall_timeout_applies() {
     let tag = harness.set(b"w", QUORUM);
     assert_eq!(harness.outcome(tag), unavailable(2, 1));
     let tag = harness.rmw(&APPEND, (ONE, ONE));
-    harness.commit(true);
+    harness.commit_batch(true);
     assert_eq!(
         harness.outcome(tag),
         Outcome::Modified(RmwReply::Integer(1)),
@@ -106,7 +106,7 @@ fn if_no_peer_responds_the_full_stall_timeout_applies() {
 
 #[test]
 fn an_rmw_on_an_unresponsive_primary_fails_over_within_a_second() {
-    let mut harness = Harness::with(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
+    let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
     let first = harness.rmw(&APPEND, (QUORUM, QUORUM));
     harness.freeze([2]);
     harness.run_for(UNRESPONSIVE_AFTER + CHECK_DELAY_MAX);
@@ -134,14 +134,14 @@ fn an_rmw_on_an_unresponsive_primary_fails_over_within_a_second() {
 fn operations_in_flight_stop_waiting_for_a_peer_after_the_stall_timeout() {
     let mut harness = Harness::new();
     let (write, all) = (harness.set(b"v", QUORUM), harness.set(b"v", super::ALL));
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.serve(3, &Record::ABSENT);
     harness.serve(3, &Record::ABSENT);
     assert!(matches!(harness.outcome(write), Outcome::Written(_)));
     harness.freeze([2]);
     harness.run_for(STALL_TIMEOUT + CHECK_DELAY_MAX);
     assert_eq!(harness.outcome(all), timeout(3, 2));
-    assert_eq!(harness.replicated(write), (2, true), "the count for WAIT is final");
+    assert_eq!(harness.ack_state(write), (2, true), "the count for WAIT is final");
     assert_eq!(harness.shell.hints.len(), 2, "both rows get a hint");
 }
 
@@ -150,9 +150,9 @@ fn a_worker_does_not_count_its_own_pause_as_a_stall() {
     let mut harness = Harness::new();
     harness.set(b"v", QUORUM);
     harness.freeze([2]);
-    harness.wait(10 * TICK_MS);
+    harness.advance_ms(10 * TICK_MS);
     // The worker is paused, so it has not read the peer's replies.
-    harness.wait(1_500);
+    harness.advance_ms(1_500);
     assert!(harness.is_live(2));
     harness.run_for(UNRESPONSIVE_AFTER - CHECK_DELAY_MAX);
     assert!(harness.is_live(2));
@@ -173,7 +173,7 @@ fn a_primary_that_was_paused_reads_again_before_it_replies() {
     let deleted = Record::from_register(version(2), None, None);
     harness.serve(peer, &deleted);
     harness.serve(peer, &deleted);
-    harness.commit(true);
+    harness.commit_batch(true);
     assert!(matches!(harness.requests(peer)[..], [(_, Message::Cas { .. })]));
 }
 
@@ -202,9 +202,9 @@ fn a_forwarded_rmw_past_its_deadline_is_not_started() {
     let now = harness.now.wall;
     receive_increment(&mut harness, 5, UnixMillis(now.0 - 1));
     assert_eq!(harness.responses(), [Message::Failed { request: RequestId(5), reason: Reason::NotReplica }]);
-    assert!(harness.shell.applies.is_empty() && harness.shell.locks.is_empty());
+    assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
     receive_increment(&mut harness, 6, now);
-    assert_eq!(harness.shell.applies.len(), 1);
+    assert_eq!(harness.shell.row_batch.len(), 1);
 }
 
 #[test]
@@ -216,10 +216,10 @@ fn an_rmw_whose_deadline_passed_during_a_pause_of_the_primary_is_not_started() {
         receive_increment(&mut harness, 6, deadline);
         harness.now.mono = harness.now.mono + Duration::from_millis(pause_ms);
         harness.now.wall = UnixMillis(harness.now.wall.0 + pause_ms);
-        harness.commit(true);
-        let (op, hash) = harness.shell.granted.remove(0);
-        harness.core.locked(&mut harness.shell, harness.now, op, hash);
-        let has_started = !harness.shell.applies.is_empty();
+        harness.commit_batch(true);
+        let (op, hash) = harness.shell.granted_locks.remove(0);
+        harness.core.on_locked(&mut harness.shell, harness.now, op, hash);
+        let has_started = !harness.shell.row_batch.is_empty();
         assert_eq!(has_started, pause_ms < 1_000);
     }
 }
@@ -227,7 +227,7 @@ fn an_rmw_whose_deadline_passed_during_a_pause_of_the_primary_is_not_started() {
 #[test]
 fn a_command_that_gets_its_lock_after_the_acceptor_has_timed_out_does_not_wait_for_it() {
     let mut harness = Harness::new();
-    harness.down(3);
+    harness.disconnect(3);
     let tags = [(); 2].map(|()| harness.rmw(&APPEND, (QUORUM, QUORUM)));
     harness.freeze([2]);
     harness.run_for(STALL_TIMEOUT + CHECK_DELAY_MAX);

@@ -13,16 +13,16 @@ fn a_write_goes_to_all_replicas_and_succeeds_when_a_majority_has_it() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
     assert_eq!(
-        (harness.requests(2).len(), harness.requests(3).len(), harness.shell.applies.len()),
+        (harness.requests(2).len(), harness.requests(3).len(), harness.shell.row_batch.len()),
         (1, 1, 1)
     );
-    harness.commit(true);
+    harness.commit_batch(true);
     assert!(harness.is_pending(tag));
     harness.serve(3, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
-    assert_eq!(harness.replicated(tag), (2, false));
+    assert_eq!(harness.ack_state(tag), (2, false));
     harness.serve(2, &Record::ABSENT);
-    assert_eq!(harness.replicated(tag), (3, true));
+    assert_eq!(harness.ack_state(tag), (3, true));
     assert_eq!(harness.core.in_flight(), 0);
 }
 
@@ -30,7 +30,7 @@ fn a_write_goes_to_all_replicas_and_succeeds_when_a_majority_has_it() {
 fn every_replica_gets_the_same_row() {
     let mut harness = Harness::new();
     harness.set(b"v", QUORUM);
-    let local = harness.shell.applies[0].1.clone();
+    let local = harness.shell.row_batch[0].1.clone();
     for node in [2, 3] {
         let requests = harness.requests(node);
         let (_, Message::Apply { row, .. }) = &requests[0] else { panic!("no row") };
@@ -43,7 +43,7 @@ fn every_replica_gets_the_same_row() {
 fn level_one_needs_the_first_ack_and_level_all_needs_the_last() {
     let mut harness = Harness::new();
     let (one, all) = (harness.set(b"v", ONE), harness.set(b"v", ALL));
-    harness.commit(true);
+    harness.commit_batch(true);
     assert!(matches!(harness.outcome(one), Outcome::Written(_)));
     for node in [2, 2, 3] {
         assert!(harness.is_pending(all));
@@ -56,13 +56,13 @@ fn level_one_needs_the_first_ack_and_level_all_needs_the_last() {
 #[test]
 fn nothing_is_sent_when_too_few_replicas_are_alive() {
     let mut harness = Harness::new();
-    harness.down(2);
-    harness.down(3);
+    harness.disconnect(2);
+    harness.disconnect(3);
     let tag = harness.set(b"v", QUORUM);
     assert_eq!(harness.outcome(tag), unavailable(2, 1));
-    assert!(harness.shell.sent.is_empty() && harness.shell.applies.is_empty());
+    assert!(harness.shell.sent.is_empty() && harness.shell.row_batch.is_empty());
     let one = harness.set(b"v", ONE);
-    harness.commit(true);
+    harness.commit_batch(true);
     assert!(matches!(harness.outcome(one), Outcome::Written(_)));
     assert_eq!(harness.core.statistics().outcomes(OperationClass::Write, QUORUM).unavailable, 1);
 }
@@ -71,10 +71,10 @@ fn nothing_is_sent_when_too_few_replicas_are_alive() {
 fn a_timeout_reports_the_ack_count_and_late_replies_are_ignored() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
-    harness.commit(true);
-    harness.wait(1_999);
+    harness.commit_batch(true);
+    harness.advance_ms(1_999);
     assert!(harness.is_pending(tag));
-    harness.wait(1);
+    harness.advance_ms(1);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
     harness.serve(2, &Record::ABSENT);
     harness.serve(3, &Record::ABSENT);
@@ -85,13 +85,13 @@ fn a_timeout_reports_the_ack_count_and_late_replies_are_ignored() {
 fn a_progress_notice_restarts_the_timeout_of_a_write() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
-    harness.commit(true);
-    harness.wait(1_500);
+    harness.commit_batch(true);
+    harness.advance_ms(1_500);
     let Message::Apply { request, .. } = harness.requests(2)[0].1 else { panic!("not a write") };
     harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, Message::InProgress { request });
-    harness.wait(1_999);
+    harness.advance_ms(1_999);
     assert!(harness.is_pending(tag));
-    harness.wait(1);
+    harness.advance_ms(1);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
 }
 
@@ -99,10 +99,10 @@ fn a_progress_notice_restarts_the_timeout_of_a_write() {
 fn a_write_ends_early_when_its_level_cannot_be_met_any_more() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
-    harness.commit(true);
+    harness.commit_batch(true);
     harness.reject(2);
     assert!(harness.is_pending(tag));
-    harness.down(3);
+    harness.disconnect(3);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
 }
 
@@ -112,15 +112,15 @@ fn a_full_queue_and_a_failed_store_count_as_failed_replicas() {
     harness.shell.full_queues.insert(NodeId(2));
     let tag = harness.set(b"v", QUORUM);
     harness.serve(3, &Record::ABSENT);
-    harness.commit(false);
+    harness.commit_batch(false);
     assert_eq!(harness.outcome(tag), timeout(2, 1));
 }
 
 #[test]
 fn a_coordinator_that_is_not_a_replica_stores_nothing() {
-    let mut harness = Harness::with(6, |replicas| !replicas.contains(&NodeId(1)));
+    let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
     let tag = harness.set(b"v", QUORUM);
-    assert!(harness.shell.applies.is_empty());
+    assert!(harness.shell.row_batch.is_empty());
     let replicas = harness.replicas.clone();
     harness.serve(replicas[2].0, &Record::ABSENT);
     harness.serve(replicas[0].0, &Record::ABSENT);
@@ -138,7 +138,7 @@ fn operations_over_the_limit_are_rejected() {
     assert_eq!(harness.outcome(write), Outcome::Failed(Failure::Overloaded));
     assert_eq!(harness.outcome(read), Outcome::Failed(Failure::Overloaded));
     assert_eq!(harness.shell.sent.len(), sent);
-    harness.wait(2_000);
+    harness.advance_ms(2_000);
     assert_eq!(harness.core.in_flight(), 0);
     harness.set(b"v", QUORUM);
     assert_eq!(harness.core.in_flight(), 1);
@@ -150,8 +150,8 @@ fn a_tombstone_has_no_expiry() {
     let tag = harness.tag();
     let name = harness.key.clone();
     let key = KeyRef::new(0, name.as_bytes());
-    harness.core.write(&mut harness.shell, harness.now, tag, key, None, Some(super::WALL), ONE);
-    let register = harness.shell.applies[0].1.register().unwrap();
+    harness.core.write(&mut harness.shell, harness.now, tag, key, None, Some(super::WALL_CLOCK), ONE);
+    let register = harness.shell.row_batch[0].1.register().unwrap();
     assert_eq!((register.value, register.expiry), (None, None));
 }
 
@@ -159,10 +159,10 @@ fn a_tombstone_has_no_expiry() {
 fn a_superseded_write_is_resent_once_with_a_new_version() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
-    harness.commit(true);
-    let first = harness.shell.applies.len();
+    harness.commit_batch(true);
+    let first = harness.shell.row_batch.len();
     harness.reply(2, |_, request| Message::Superseded { request, by_rmw: false });
-    assert!(harness.is_pending(tag) && harness.shell.applies.len() > first);
+    assert!(harness.is_pending(tag) && harness.shell.row_batch.len() > first);
     // A reply to the first round no longer counts.
     harness.serve(3, &Record::ABSENT);
     assert!(harness.is_pending(tag));
@@ -170,9 +170,9 @@ fn a_superseded_write_is_resent_once_with_a_new_version() {
         [(_, Message::Apply { row, .. })] => (row.version, row.body == Body::Value(b"v")),
         ref other => panic!("{other:?}"),
     };
-    let (resent_version, is_same) = version(&harness);
-    assert!(is_same);
-    harness.commit(true);
+    let (resent_version, has_same_value) = version(&harness);
+    assert!(has_same_value);
+    harness.commit_batch(true);
     // Any row that is newer than the resent one was written concurrently.
     harness.reply(3, |_, request| Message::Superseded { request, by_rmw: false });
     assert_eq!(harness.outcome(tag), Outcome::Written(resent_version));
@@ -183,12 +183,12 @@ fn a_superseded_write_is_resent_once_with_a_new_version() {
 fn a_replica_reports_that_it_may_have_a_newer_string() {
     for (newest, is_superseded) in [(9, false), (10, true), (11, true)] {
         let mut harness = Harness::new();
-        harness.shell.newest = Hlc(newest);
+        harness.shell.newest_value = Hlc(newest);
         let (request, key, version) = (RequestId(7), KeyRef::new(0, b"k"), Version { hlc: Hlc(10), node: 2 });
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") };
         let message = Message::Apply { request, row, hints: HintTargets::NONE };
         harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, message);
-        harness.commit(true);
+        harness.commit_batch(true);
         let reply = match is_superseded {
             true => Message::Superseded { request, by_rmw: false },
             false => Message::Applied { request },

@@ -30,7 +30,7 @@ use std::sync::{Arc, OnceLock};
 
 use gyre_storage::Version;
 
-use self::apply::Repairs;
+use self::apply::RowRequests;
 use super::key_locks::KeyLocks;
 use super::prepare::{VALIDATING, Validation, validate, validate_response};
 use crate::coordinator::Coordinator;
@@ -48,7 +48,7 @@ use crate::outcome::{Failure, Outcome};
 use crate::ring::bit;
 use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Decision, Proposer};
-use crate::transaction::{Members, Part, TransactionId};
+use crate::transaction::{Part, TransactionId, TransactionMembers};
 
 /// The rounds of requests, after [`VALIDATING`].
 const PREPARING: u8 = 2;
@@ -56,7 +56,7 @@ const VOTING: u8 = 3;
 const DECIDING: u8 = 4;
 /// Rows sent to nodes without an intent use this round and all later ones, so that their replies can be
 /// distinguished.
-const REPAIRING: u8 = 5;
+const SENDING_ROWS: u8 = 5;
 
 impl Coordinator {
     /// Commits the `parts` of a transaction atomically, if no key has changed since the transaction read it.
@@ -75,16 +75,16 @@ impl Coordinator {
         tag: Tag,
         parts: Vec<Part>,
         levels: impl Into<Levels>,
-        is_fresh: bool,
+        has_fresh_reads: bool,
         retry_id: Option<RequestId>,
     ) {
         let levels = levels.into();
         let (mut locks, rank) = retry_id.map(|retry_id| self.take_locks(retry_id)).unwrap_or_default();
-        if parts.is_empty() || !locks.cover(&parts) || self.overload_error().is_some() {
+        if parts.is_empty() || !locks.covers(&parts) || self.overload_error().is_some() {
             locks.release(shell);
             locks = KeyLocks::of(parts.iter());
         }
-        let commit = CommitOp::new(parts, levels, is_fresh, (locks, rank));
+        let commit = CommitOp::new(parts, levels, has_fresh_reads, (locks, rank));
         let origin = Origin::Client { tag, class: OperationClass::Rmw, level: levels.write };
         self.begin(shell, now, origin, NO_KEY, AnyOperation::Commit(Box::new(commit)));
     }
@@ -122,7 +122,7 @@ enum Phase {
 /// The replicas of one key, and which of them have prepared and written it. Subsets are masks of replica
 /// indexes.
 #[derive(Debug)]
-struct Target {
+struct KeyProgress {
     replicas: Replicas,
     /// The replicas that are asked to prepare.
     participants: u8,
@@ -153,9 +153,9 @@ pub(crate) struct CommitOp {
     id: TransactionId,
     parts: Vec<Part>,
     /// One for each part.
-    targets: Vec<Target>,
+    key_progress: Vec<KeyProgress>,
     levels: Levels,
-    is_fresh: bool,
+    has_fresh_reads: bool,
     /// The wait-die priority: the time and node of the first commit attempt. The older transaction wins.
     rank: Version,
     /// The key locks, until they pass to this node's entry in the transaction table.
@@ -164,31 +164,36 @@ pub(crate) struct CommitOp {
     /// Whether this node has no vote because its store could not be read.
     is_abstaining: bool,
     /// `None` if the rows are applied without persisting an intent.
-    members: Option<Members>,
+    members: Option<TransactionMembers>,
     participants: BTreeMap<NodeId, Participant>,
     /// The participants that had prepared when *commit* was proposed, even if they were lost by then. The
     /// record is kept until all of them have applied the rows.
     prepared_at_proposal: Vec<NodeId>,
     /// The decision, once this node has acknowledged one, possibly to a recovery on another node.
-    learned: Arc<OnceLock<Decision>>,
+    learned_decision: Arc<OnceLock<Decision>>,
     /// The outstanding requests to store rows, for each node that did not prepare them.
-    repairs: BTreeMap<NodeId, Repairs>,
+    row_requests: BTreeMap<NodeId, RowRequests>,
     /// A large transaction may run until this time, regardless of the request timeout.
     allowed_until: MonoMicros,
     /// Whether the first timeout only extends the deadline, because the transaction is advancing in the lock
     /// queues. `None` until the transaction is granted a lock that it has waited for, or times out.
-    may_extend: Option<bool>,
+    may_extend_deadline: Option<bool>,
     is_finished: bool,
 }
 
 impl CommitOp {
-    fn new(parts: Vec<Part>, levels: Levels, is_fresh: bool, (locks, rank): (KeyLocks, Version)) -> CommitOp {
+    fn new(
+        parts: Vec<Part>,
+        levels: Levels,
+        has_fresh_reads: bool,
+        (locks, rank): (KeyLocks, Version),
+    ) -> CommitOp {
         CommitOp {
             id: TransactionId(Version::ZERO),
-            targets: Vec::with_capacity(parts.len()),
+            key_progress: Vec::with_capacity(parts.len()),
             parts,
             levels,
-            is_fresh,
+            has_fresh_reads,
             rank,
             locks,
             phase: Phase::Locking,
@@ -196,25 +201,25 @@ impl CommitOp {
             members: None,
             participants: BTreeMap::new(),
             prepared_at_proposal: Vec::new(),
-            learned: Arc::default(),
-            repairs: BTreeMap::new(),
+            learned_decision: Arc::default(),
+            row_requests: BTreeMap::new(),
             allowed_until: MonoMicros::default(),
-            may_extend: None,
+            may_extend_deadline: None,
             is_finished: false,
         }
     }
 
     /// Chooses the replicas and the participants of each key.
     fn route(&mut self, cx: &Context<'_>) -> Result<(), Failure> {
-        let Levels { read, write, quorums } = self.levels;
+        let Levels { read, write, quorum_mode } = self.levels;
         for part in &mut self.parts {
-            let replicas = cx.env.replicas(part.key(), quorums);
+            let replicas = cx.env.replicas(part.key(), quorum_mode);
             let quorum = replicas.quorum(read.max(write));
             let needs_space = part.rows.is_live(cx.now.wall) || part.rows.elements().is_some();
             let replicas = if needs_space { replicas } else { replicas.for_read_or_delete(quorum) };
             let error = cx.env.admission_error(&replicas, quorum);
             if let Some(failure) =
-                error.or_else(|| cx.env.premature_fallback(&replicas, self.levels, cx.now.mono))
+                error.or_else(|| cx.env.premature_fallback_error(&replicas, self.levels, cx.now.mono))
             {
                 return Err(failure);
             }
@@ -229,7 +234,7 @@ impl CommitOp {
             for index in (0..replicas.len()).filter(|&index| participants & bit(index) == 0) {
                 if participants == 0 { prepared.ack(index) } else { prepared.fail(index) }
             }
-            self.targets.push(Target {
+            self.key_progress.push(KeyProgress {
                 replicas,
                 participants,
                 prepared,
@@ -253,14 +258,14 @@ impl CommitOp {
 
     fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
         let local = cx.env.config.node;
-        let parts = self.parts.iter().zip(&self.targets).enumerate().skip(first);
+        let parts = self.parts.iter().zip(&self.key_progress).enumerate().skip(first);
         for (index, (part, _)) in
-            parts.filter(|(_, (_, target))| target.replicas.owner_index_of(local).is_some())
+            parts.filter(|(_, (_, progress))| progress.replicas.owner_index_of(local).is_some())
         {
             self.phase = Phase::Validating(index);
-            match validate(cx, part, self.levels.quorums) {
+            match validate(cx, part, self.levels.quorum_mode) {
                 Some(Validation::Unchanged) => {}
-                Some(validation) => return self.invalidated(cx, validation),
+                Some(validation) => return self.on_validation_failed(cx, validation),
                 None => return Action::Wait,
             }
         }
@@ -268,10 +273,10 @@ impl CommitOp {
     }
 
     /// Handles a key whose local validation has failed.
-    fn invalidated(&mut self, cx: &mut Context<'_>, validation: Validation) -> Action {
+    fn on_validation_failed(&mut self, cx: &mut Context<'_>, validation: Validation) -> Action {
         match validation {
             Validation::Failed(Reason::InDoubt) => Action::fail(Failure::InDoubt),
-            Validation::Failed(Reason::Busy) => self.retry_fresh(cx),
+            Validation::Failed(Reason::Busy) => self.retry_with_fresh_reads(cx),
             Validation::Failed(_) => {
                 self.is_abstaining = true;
                 self.prepare(cx)
@@ -284,7 +289,7 @@ impl CommitOp {
 
     /// Cancels the attempt, so that the transaction runs again with reads at the read level. Such reads wait
     /// for intents, so all locks are released.
-    fn retry_fresh(&mut self, cx: &mut Context<'_>) -> Action {
+    fn retry_with_fresh_reads(&mut self, cx: &mut Context<'_>) -> Action {
         self.cancel(cx);
         self.retry(cx, true)
     }
@@ -301,21 +306,21 @@ impl CommitOp {
     }
 
     /// The parts that write their key, each with the progress of its replicas.
-    fn writes(&self) -> impl Iterator<Item = (&Part, &Target)> {
-        self.parts.iter().zip(&self.targets).filter(|(part, _)| part.writes())
+    fn written_parts(&self) -> impl Iterator<Item = (&Part, &KeyProgress)> {
+        self.parts.iter().zip(&self.key_progress).filter(|(part, _)| part.writes())
     }
 
     /// How many nodes have applied the rows of the least replicated key; `None` unless the transaction has
     /// committed a write.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
-        let lowest = self.writes().map(|(_, target)| target.written.acked()).min();
+        let lowest = self.written_parts().map(|(_, progress)| progress.written.acked()).min();
         lowest.filter(|_| matches!(self.phase, Phase::Applying(_)))
     }
 
     /// Ends the operation with an unknown outcome.
     fn time_out(&self) -> Action {
         Action::time_out(
-            self.targets.iter().map(|target| target.written.needed()).max().unwrap_or_default(),
+            self.key_progress.iter().map(|progress| progress.written.needed()).max().unwrap_or_default(),
             0,
         )
     }
@@ -332,7 +337,7 @@ impl CommitOp {
 
     /// After the reply, a committed transaction continues in the background until the other replicas have the
     /// rows.
-    fn conclude(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
+    fn finalize(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(outcome) = action else { return action };
         assert!(!self.is_finished, "a transaction reports its outcome only once");
         self.is_finished = true;
@@ -347,7 +352,7 @@ impl CommitOp {
     }
 }
 
-impl Target {
+impl KeyProgress {
     /// The replica index of `node`, if it is a participant.
     fn participant_index(&self, node: NodeId) -> Option<usize> {
         self.replicas.index_of(node).filter(|&index| self.participants & bit(index) != 0)
@@ -368,7 +373,7 @@ impl Operation for CommitOp {
             self.rank = self.id.0;
         }
         let action = self.lock(cx);
-        self.conclude(cx, action)
+        self.finalize(cx, action)
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
@@ -376,7 +381,7 @@ impl Operation for CommitOp {
         let action = match (self.phase, &response.content) {
             (Phase::Locking, Content::Locked) => {
                 self.locks.on_granted();
-                self.may_extend.get_or_insert(true);
+                self.may_extend_deadline.get_or_insert(true);
                 self.lock(cx)
             }
             (Phase::Validating(index), content) if is_local && response.round == VALIDATING => {
@@ -385,20 +390,20 @@ impl Operation for CommitOp {
                     content,
                 ) {
                     Validation::Unchanged => self.validate_from(cx, index + 1),
-                    validation => self.invalidated(cx, validation),
+                    validation => self.on_validation_failed(cx, validation),
                 }
             }
             (Phase::Locking | Phase::Validating(_) | Phase::Stale, _) => Action::Wait,
             (Phase::Persisting, content) if is_local && response.round == VOTING => {
-                self.persisted(cx, content)
+                self.on_persisted(cx, content)
             }
-            _ if response.round >= REPAIRING => self.repaired(cx, &response),
+            _ if response.round >= SENDING_ROWS => self.on_rows_reply(cx, &response),
             _ => {
-                self.count(cx, &response);
+                self.record_reply(cx, &response);
                 self.advance(cx)
             }
         };
-        self.conclude(cx, action)
+        self.finalize(cx, action)
     }
 
     /// Called periodically while replies are outstanding.
@@ -410,7 +415,7 @@ impl Operation for CommitOp {
         }
         cx.poll_soon();
         let action = self.advance(cx);
-        self.conclude(cx, action)
+        self.finalize(cx, action)
     }
 
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
@@ -418,12 +423,12 @@ impl Operation for CommitOp {
             return Action::Remove;
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
-        let is_extended = self.may_extend.replace(false) == Some(true) && self.may_cancel();
+        let is_extended = self.may_extend_deadline.replace(false) == Some(true) && self.may_cancel();
         if is_extended || cx.now.mono < self.allowed_until {
             return Action::Wait;
         }
         let action = if self.may_cancel() { Action::fail(Failure::NoPrimary) } else { self.time_out() };
-        self.conclude(cx, action)
+        self.finalize(cx, action)
     }
 
     fn advance_background(&mut self, cx: &mut Context<'_>) -> Action {
@@ -433,7 +438,7 @@ impl Operation for CommitOp {
     fn clean_up(&mut self, cx: &mut Context<'_>) {
         match self.phase {
             Phase::Applying(_) => self.finish_apply(cx),
-            Phase::Persisting | Phase::Proposing(_) => cx.env.expedite(cx.now.mono, self.id),
+            Phase::Persisting | Phase::Proposing(_) => cx.env.expedite_recovery(cx.now.mono, self.id),
             _ => self.cancel(cx),
         }
         self.locks.release(cx.shell);

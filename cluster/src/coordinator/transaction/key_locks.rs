@@ -36,17 +36,17 @@ impl KeyLocks {
         &mut self,
         cx: &mut Context<'_>,
         rank: Version,
-        first: WaitPolicy,
-        others: WaitPolicy,
+        first_policy: WaitPolicy,
+        rest_policy: WaitPolicy,
     ) -> LockResult {
         while let Some(&hash) = self.hashes.get(self.acquired) {
-            let wait_policy = if self.acquired == 0 { first } else { others };
+            let wait_policy = if self.acquired == 0 { first_policy } else { rest_policy };
             match cx.shell.lock(hash, cx.op, LockRequest { rank, wait_policy }) {
                 LockResult::Acquired => self.acquired += 1,
                 LockResult::Rejected if self.acquired > 0 => {
-                    let busy = self.acquired;
+                    let rejected_index = self.acquired;
                     self.release(cx.shell);
-                    self.hashes.swap(0, busy);
+                    self.hashes.swap(0, rejected_index);
                 }
                 other => return other,
             }
@@ -60,7 +60,7 @@ impl KeyLocks {
     }
 
     /// Whether the keys of all `parts` are locked.
-    pub(super) fn cover(&self, parts: &[Part]) -> bool {
+    pub(super) fn covers(&self, parts: &[Part]) -> bool {
         let locked: BTreeSet<u64> = self.hashes.iter().take(self.acquired).copied().collect();
         parts.iter().all(|part| locked.contains(&part.key().hash64()))
     }

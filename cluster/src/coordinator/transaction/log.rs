@@ -17,7 +17,7 @@ use super::key_locks::KeyLocks;
 use super::table::{Entry, HeldIntent, Timing, TransactionTable};
 use crate::coordinator::shell::LogKey;
 use crate::transaction::paxos::{Decision, TransactionRecord};
-use crate::transaction::{Intent, Members, TransactionId};
+use crate::transaction::{Intent, TransactionId, TransactionMembers};
 use crate::wire::{Malformed, Reader};
 
 /// The chunk size, which keeps any single log write from blocking the store's other writers for long.
@@ -35,7 +35,7 @@ pub(super) fn record_key(id: TransactionId) -> LogKey {
     key(id, 0)
 }
 
-pub(super) fn record_value(record: &TransactionRecord, members: &Members) -> Vec<u8> {
+pub(super) fn record_value(record: &TransactionRecord, members: &TransactionMembers) -> Vec<u8> {
     let mut value = Vec::with_capacity(128);
     record.put(&mut value);
     members.put(&mut value);
@@ -56,7 +56,7 @@ pub(super) fn chunks(id: TransactionId, intent: &[u8]) -> impl Iterator<Item = (
 
 /// The log entries of one transaction.
 #[derive(Default)]
-struct Logged {
+struct LoggedTransaction {
     record: Option<Vec<u8>>,
     intent: Vec<u8>,
     chunks: u32,
@@ -72,7 +72,7 @@ impl TransactionTable {
     /// # Errors
     /// [`Malformed`] if `log` has a malformed entry.
     pub fn load(log: BTreeMap<Vec<u8>, Vec<u8>>) -> Result<TransactionTable, Malformed> {
-        let mut transactions = BTreeMap::<TransactionId, Logged>::new();
+        let mut transactions = BTreeMap::<TransactionId, LoggedTransaction>::new();
         for (key, value) in log {
             let mut key = Reader::new(&key);
             let (hlc, node) = (Hlc(u64::from_be_bytes(key.array()?)), u64::from_be_bytes(key.array()?));
@@ -126,11 +126,11 @@ impl TransactionTable {
     }
 }
 
-impl Logged {
+impl LoggedTransaction {
     fn into_entry(self) -> Result<Entry, Malformed> {
         // Without a record or a whole intent, the entry has no members. It is dropped at the first check,
         // with its chunks.
-        let members = Members { acceptors: Vec::new(), nodes: Vec::new(), slot: 0, epoch: 0 };
+        let members = TransactionMembers { acceptors: Vec::new(), nodes: Vec::new(), slot: 0, epoch: 0 };
         let mut entry = Entry::new(members, None, Timing::default());
         entry.logged_chunks = self.last_index;
         if self.has_last_chunk && self.chunks == self.last_index {
@@ -141,7 +141,7 @@ impl Logged {
         if let Some(value) = self.record {
             let mut value = Reader::new(&value);
             (entry.record, entry.members) =
-                (TransactionRecord::read(&mut value)?, Members::read(&mut value)?);
+                (TransactionRecord::read(&mut value)?, TransactionMembers::read(&mut value)?);
         }
         Ok(entry)
     }

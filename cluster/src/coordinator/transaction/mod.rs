@@ -33,16 +33,16 @@ use crate::time::MonoMicros;
 
 /// Per-worker transaction state, in addition to the node's shared [`TransactionTable`].
 #[derive(Debug, Default)]
-pub(crate) struct Housekeeping {
+pub(crate) struct WorkerTransactionState {
     /// When the table is next checked for overdue transactions; `None` if it was empty at the last check.
     check_at: Option<MonoMicros>,
     /// Log entries to be deleted. They join the next write, so that a deletion costs no write of its own.
-    obsolete: Vec<LogKey>,
+    obsolete_log_keys: Vec<LogKey>,
     blocked_reads: Vec<BlockedRead>,
     retry_reads_at: MonoMicros,
 }
 
-impl Housekeeping {
+impl WorkerTransactionState {
     /// When the worker must next tick for this state.
     pub(crate) fn next_deadline(&self) -> Option<MonoMicros> {
         let reads = (!self.blocked_reads.is_empty()).then_some(self.retry_reads_at);

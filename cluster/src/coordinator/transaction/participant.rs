@@ -16,7 +16,7 @@ use crate::coordinator::shell::{LinkId, LogKey, Shell, Ticket};
 use crate::message::{Message, Reason, RequestId};
 use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord};
-use crate::transaction::{Members, Part, TransactionId};
+use crate::transaction::{Part, TransactionId, TransactionMembers};
 
 /// The assumed write rate, by which a transaction's timeouts are extended for a large intent.
 const BYTES_PER_MS: usize = 5_000;
@@ -44,7 +44,7 @@ pub(super) struct PendingWrite {
     outstanding: usize,
     failure: Option<Reason>,
     /// Whether the coordinator has [canceled](Environment::cancel_intent) the intent during the write.
-    is_cancelled: bool,
+    is_canceled: bool,
 }
 
 /// The steps of a write, in the order in which they must reach the disk.
@@ -63,13 +63,18 @@ impl Environment {
 
     /// The timing of an entry created at `now`. Recovery starts shortly before operations on the keys begin
     /// to fail.
-    pub(super) fn timing(&self, now: MonoMicros, bytes: usize) -> Timing {
+    pub(super) fn new_timing(&self, now: MonoMicros, bytes: usize) -> Timing {
         let recover_at = now + self.config.timeout / 2 + self.time_to_write(bytes);
         Timing { recover_at, in_doubt_at: recover_at + self.config.timeout / 8, ..Timing::default() }
     }
 
     /// Adds `entry` to the table. If the transaction already has an entry, returns `entry` instead.
-    pub(super) fn register(&mut self, now: MonoMicros, id: TransactionId, entry: Entry) -> Option<Entry> {
+    pub(super) fn register_transaction(
+        &mut self,
+        now: MonoMicros,
+        id: TransactionId,
+        entry: Entry,
+    ) -> Option<Entry> {
         self.schedule_check(now);
         let mut state = self.config.transactions.lock();
         if state.entries.contains_key(&id) {
@@ -87,39 +92,39 @@ impl Environment {
         id: TransactionId,
         requester: Requester,
     ) -> Option<Content> {
-        self.write(shell, id, requester, |entry| (entry.record, None))
+        self.start_write(shell, id, requester, |entry| (entry.record, None))
     }
 
     /// Handles a Paxos request. `members` are needed if it [creates a record](PaxosRequest::creates_record).
     ///
     /// Returns the reply, or `None` if `requester` receives it when the write has completed.
-    pub(super) fn vote(
+    pub(super) fn handle_paxos_request(
         &mut self,
         shell: &mut dyn Shell,
         now: MonoMicros,
-        (id, members): (TransactionId, Option<&Members>),
+        (id, members): (TransactionId, Option<&TransactionMembers>),
         request: PaxosRequest,
         requester: Requester,
     ) -> Option<Content> {
         if let Some(members) =
             members.filter(|members| request.creates_record() && members.nodes.contains(&self.config.node))
         {
-            self.register(now, id, Entry::new(members.clone(), None, self.timing(now, 0)));
+            self.register_transaction(now, id, Entry::new(members.clone(), None, self.new_timing(now, 0)));
         }
         let slot = self.config.transactions.lock().entries.get(&id).map(|entry| entry.members.slot);
-        let is_intact = slot.is_none_or(|slot| shell.is_complete(slot));
-        self.write(shell, id, requester, |entry| {
+        let is_store_intact = slot.is_none_or(|slot| shell.is_complete(slot));
+        self.start_write(shell, id, requester, |entry| {
             if let PaxosRequest::Promise(ballot) = request {
                 entry.timing.yield_to(ballot, now);
             }
             let mut record = entry.record;
-            let reply = record.handle(request, entry.intent.is_some(), is_intact);
+            let reply = record.handle(request, entry.intent.is_some(), is_store_intact);
             (record, Some(reply))
         })
     }
 
     /// Persists the record that `handle` computes from the entry.
-    fn write(
+    fn start_write(
         &mut self,
         shell: &mut dyn Shell,
         id: TransactionId,
@@ -136,9 +141,9 @@ impl Environment {
             return Some(Content::Failed(Reason::Busy));
         }
         let (record, reply) = handle(entry);
-        let (steps, failure, is_cancelled) = (Steps::default(), None, false);
+        let (steps, failure, is_canceled) = (Steps::default(), None, false);
         entry.write =
-            Some(PendingWrite { record, requester, reply, steps, outstanding: 0, failure, is_cancelled });
+            Some(PendingWrite { record, requester, reply, steps, outstanding: 0, failure, is_canceled });
         self.continue_write(shell, &mut state, id).map(|(_, content)| content)
     }
 
@@ -165,10 +170,10 @@ impl Environment {
             _ if has_applied => true,
             Some(Decision::Commit) => write.failure.is_none(),
             Some(Decision::Abort) => true,
-            None => write.is_cancelled || write.reply.is_none() && write.failure.is_some(),
+            None => write.is_canceled || write.reply.is_none() && write.failure.is_some(),
         };
         if is_resolved {
-            self.release(shell, state, id);
+            self.release_intent(shell, state, id);
         }
         let content = match (write.failure, write.reply) {
             (Some(reason), _) => Content::Failed(reason),
@@ -206,7 +211,7 @@ impl Environment {
     pub(super) fn is_large(&self, part: &Part) -> bool {
         let name_bytes = |rows| repeated_name_bytes(part.key().key, rows);
         let elements = part.rows.elements().filter(|_| name_bytes(1) > 0);
-        part.rows.bytes() + elements.map_or(0, |all| name_bytes(all.rows().count()))
+        part.rows.bytes() + elements.map_or(0, |elements| name_bytes(elements.rows().count()))
             >= self.config.large_bytes
     }
 
@@ -222,7 +227,7 @@ impl Environment {
         if steps == Steps::default() {
             return 0;
         }
-        self.delete_obsolete(shell);
+        self.delete_obsolete_log_entries(shell);
         if let Some(HeldIntent { unlogged: Some(bytes), .. }) =
             entry.intent.as_ref().filter(|_| steps.logs_intent)
         {
@@ -256,12 +261,14 @@ impl Environment {
     }
 
     /// Drops the intent of `id`, and the entry too unless it has a record.
-    fn release(&mut self, shell: &mut dyn Shell, state: &mut State, id: TransactionId) {
+    fn release_intent(&mut self, shell: &mut dyn Shell, state: &mut State, id: TransactionId) {
         if let Some(mut intent) = self.config.transactions.take_intent(state, id) {
             intent.locks.release(shell);
         }
         let Some(entry) = state.entries.get_mut(&id) else { return };
-        self.housekeeping.obsolete.extend(log::chunk_keys(id, std::mem::take(&mut entry.logged_chunks)));
+        self.transaction_state
+            .obsolete_log_keys
+            .extend(log::chunk_keys(id, std::mem::take(&mut entry.logged_chunks)));
         if entry.record == TransactionRecord::default() {
             state.entries.remove(&id);
         }
@@ -269,19 +276,19 @@ impl Environment {
 
     /// Discards the intent of a transaction that will not commit, or has committed without this node as a
     /// participant. Votes are kept.
-    pub(super) fn cancel(&mut self, shell: &mut dyn Shell, now: MonoMicros, id: TransactionId) {
+    pub(super) fn cancel_intent(&mut self, shell: &mut dyn Shell, now: MonoMicros, id: TransactionId) {
         self.schedule_check(now);
         let table = Arc::clone(&self.config.transactions);
         let mut state = table.lock();
         match state.entries.get_mut(&id) {
-            Some(Entry { write: Some(write), .. }) => write.is_cancelled = true,
-            Some(_) => self.release(shell, &mut state, id),
+            Some(Entry { write: Some(write), .. }) => write.is_canceled = true,
+            Some(_) => self.release_intent(shell, &mut state, id),
             None => {}
         }
     }
 
     /// Deletes the record of a transaction whose decision no node needs any more.
-    pub(super) fn forget(&mut self, shell: &mut dyn Shell, now: MonoMicros, id: TransactionId) {
+    pub(super) fn delete_record(&mut self, shell: &mut dyn Shell, now: MonoMicros, id: TransactionId) {
         self.schedule_check(now);
         let table = Arc::clone(&self.config.transactions);
         let mut state = table.lock();
@@ -289,19 +296,22 @@ impl Environment {
         // delete it.
         let Some(entry) = state.entries.get_mut(&id).filter(|entry| entry.write.is_none()) else { return };
         if std::mem::take(&mut entry.record) != TransactionRecord::default() {
-            self.housekeeping.obsolete.push(log::record_key(id));
+            self.transaction_state.obsolete_log_keys.push(log::record_key(id));
         }
-        self.release(shell, &mut state, id);
+        self.release_intent(shell, &mut state, id);
     }
 
-    pub(super) fn delete_obsolete(&mut self, shell: &mut dyn Shell) {
-        self.housekeeping.obsolete.drain(..).for_each(|key| shell.log(Ticket::LogDeletion(key), &key, None));
+    pub(super) fn delete_obsolete_log_entries(&mut self, shell: &mut dyn Shell) {
+        self.transaction_state
+            .obsolete_log_keys
+            .drain(..)
+            .for_each(|key| shell.log(Ticket::LogDeletion(key), &key, None));
     }
 
     /// Retries the deletion of a log entry that a full disk has rejected. Otherwise its intent would block
     /// tombstone GC.
     pub(in crate::coordinator) fn retry_deletion(&mut self, now: MonoMicros, key: LogKey) {
-        self.housekeeping.obsolete.push(key);
+        self.transaction_state.obsolete_log_keys.push(key);
         self.schedule_check(now);
     }
 }
@@ -318,8 +328,10 @@ impl Entry {
             self.record = write.record;
         }
         let is_decided = write.steps.logs_record || write.steps.applies_rows;
-        if let (Some(outcome), Some(decision), true) = (&self.outcome, write.record.decision, is_decided) {
-            let learned = *outcome.get_or_init(|| decision);
+        if let (Some(learned_decision), Some(decision), true) =
+            (&self.learned_decision, write.record.decision, is_decided)
+        {
+            let learned = *learned_decision.get_or_init(|| decision);
             assert_eq!(learned, decision, "a transaction has one outcome");
         }
     }
@@ -331,11 +343,11 @@ impl Coordinator {
         &mut self,
         shell: &mut dyn Shell,
         now: Now,
-        transaction: (TransactionId, Option<&Members>),
+        transaction: (TransactionId, Option<&TransactionMembers>),
         step: PaxosRequest,
         requester: Requester,
     ) {
-        if let Some(content) = self.env.vote(shell, now.mono, transaction, step, requester) {
+        if let Some(content) = self.env.handle_paxos_request(shell, now.mono, transaction, step, requester) {
             self.reply(shell, now, requester, content);
         }
     }
@@ -347,11 +359,11 @@ impl Coordinator {
         now: Now,
         id: TransactionId,
     ) {
-        self.env.forget(shell, now.mono, id);
+        self.env.delete_record(shell, now.mono, id);
     }
 
     /// Handles one store result for the write of transaction `id`.
-    pub(in crate::coordinator) fn transaction_written(
+    pub(in crate::coordinator) fn on_transaction_written(
         &mut self,
         shell: &mut dyn Shell,
         now: Now,

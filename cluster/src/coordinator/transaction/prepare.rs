@@ -15,7 +15,7 @@ use crate::coordinator::locks::{LockResult, WaitPolicy};
 use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use crate::coordinator::rmw_buf::NO_KEY;
 use crate::coordinator::shell::{LinkId, Shell, Ticket};
-use crate::level::Quorums;
+use crate::level::QuorumMode;
 use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::time::Now;
@@ -38,10 +38,10 @@ pub(super) enum Validation {
 ///
 /// From now on, a blind write with an older version than the part's rows is reported as superseded, and
 /// resent with a newer version.
-pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorums: Quorums) -> Option<Validation> {
+pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorum_mode: QuorumMode) -> Option<Validation> {
     let (key, table) = (part.key(), &cx.env.config.transactions);
     if let Some(reason) =
-        table.conflict(key.hash64(), part.writes(), quorums, cx.now.mono).filter(|_| part.is_validated)
+        table.conflict(key.hash64(), part.writes(), quorum_mode, cx.now.mono).filter(|_| part.is_validated)
     {
         return Some(Validation::Failed(reason));
     }
@@ -79,7 +79,7 @@ impl Coordinator {
         };
         let locks = KeyLocks::of(intent.parts.iter().filter(|part| part.is_validated));
         let encoded = if intent.members.is_some() { bytes.to_vec() } else { Vec::new() };
-        let prepare = PrepareOp { link, request, intent, encoded, locks, validated: None };
+        let prepare = PrepareOp { link, request, intent, encoded, locks, validating_index: None };
         self.begin(
             shell,
             now,
@@ -98,12 +98,12 @@ impl Coordinator {
         id: TransactionId,
     ) {
         if self.env.config.transactions.lock().entries.contains_key(&id) {
-            self.env.cancel(shell, now.mono, id);
+            self.env.cancel_intent(shell, now.mono, id);
             return self.resume_reads(shell, now);
         }
         let is_prepare = |op: &_| matches!(self.operations.get(*op), Some(in_flight) if matches!(in_flight.operation, AnyOperation::Prepare(_)));
         if let Some(op) = self.operations.find_peer_request(link, request).filter(is_prepare) {
-            self.conclude(shell, now, op, Action::Remove);
+            self.execute_action(shell, now, op, Action::Remove);
         }
     }
 }
@@ -117,7 +117,7 @@ pub(crate) struct PrepareOp {
     encoded: Vec<u8>,
     locks: KeyLocks,
     /// The index of the part being validated; `None` while waiting for a lock.
-    validated: Option<usize>,
+    validating_index: Option<usize>,
 }
 
 impl PrepareOp {
@@ -136,8 +136,8 @@ impl PrepareOp {
     fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
         let parts = self.intent.parts.iter().enumerate().skip(first);
         for (index, part) in parts.filter(|(_, part)| part.is_validated) {
-            self.validated = Some(index);
-            match validate(cx, part, self.intent.quorums) {
+            self.validating_index = Some(index);
+            match validate(cx, part, self.intent.quorum_mode) {
                 Some(Validation::Unchanged) => {}
                 Some(validation) => return self.reject(cx, validation),
                 None => return Action::Wait,
@@ -152,13 +152,15 @@ impl PrepareOp {
             cx.shell.respond(link, &Message::Prepared { request });
             return Action::Remove;
         };
-        if members.epoch < cx.env.fence || !members.nodes.contains(&cx.env.config.node) {
+        if members.epoch < cx.env.fence_epoch || !members.nodes.contains(&cx.env.config.node) {
             return self.reject(cx, Validation::Failed(Reason::NotReplica));
         }
-        let timing = cx.env.timing(cx.now.mono, self.intent.total_bytes as usize);
+        let timing = cx.env.new_timing(cx.now.mono, self.intent.total_bytes as usize);
         let (parts, locks) = (std::mem::take(&mut self.intent.parts), std::mem::take(&mut self.locks));
         let intent = HeldIntent { parts, locks, unlogged: Some(std::mem::take(&mut self.encoded)) };
-        if let Some(rejected) = cx.env.register(cx.now.mono, id, Entry::new(members, Some(intent), timing)) {
+        if let Some(rejected) =
+            cx.env.register_transaction(cx.now.mono, id, Entry::new(members, Some(intent), timing))
+        {
             // A recovery has already created an entry.
             self.locks = rejected.intent.map(|intent| intent.locks).unwrap_or_default();
             return self.reject(cx, Validation::Failed(Reason::Busy));
@@ -187,7 +189,7 @@ impl Operation for PrepareOp {
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        match (self.validated, &response.content) {
+        match (self.validating_index, &response.content) {
             (_, Content::PeerLost) if response.from == self.intent.id.coordinator() => self.on_deadline(cx),
             _ if !cx.is_self(response.from) => Action::Wait,
             (None, Content::Locked) => {

@@ -14,18 +14,18 @@ use crate::coordinator::context::Environment;
 use crate::coordinator::operation::Content;
 use crate::coordinator::shell::{Shell, Ticket};
 use crate::key::KeyBuf;
-use crate::level::{Consistency, Level, Quorums};
+use crate::level::{Consistency, Level, QuorumMode};
 use crate::message::Reason;
 use crate::time::{MonoMicros, Now};
 
 /// How often blocked reads check whether another worker has resolved their intents.
-const RETRY_EVERY: Duration = Duration::from_millis(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(super) struct BlockedRead {
     ticket: Ticket,
     key: KeyBuf,
-    quorums: Quorums,
+    quorum_mode: QuorumMode,
     /// The sequence number of the last table entry that the read waits for.
     last_entry: u64,
 }
@@ -45,11 +45,17 @@ impl Environment {
         if level.consistency > Consistency::One && table.may_block(key.hash64()) {
             let state = table.lock();
             if state.blocking(key.hash64(), false).next().is_some() {
-                let (key, quorums, last_entry) = (KeyBuf::of(key), level.quorums, state.inserted);
-                if self.housekeeping.blocked_reads.is_empty() {
-                    self.housekeeping.retry_reads_at = now + RETRY_EVERY;
+                let (key, quorum_mode, last_entry) =
+                    (KeyBuf::of(key), level.quorum_mode, state.inserted_count);
+                if self.transaction_state.blocked_reads.is_empty() {
+                    self.transaction_state.retry_reads_at = now + RETRY_INTERVAL;
                 }
-                self.housekeeping.blocked_reads.push(BlockedRead { ticket, key, quorums, last_entry });
+                self.transaction_state.blocked_reads.push(BlockedRead {
+                    ticket,
+                    key,
+                    quorum_mode,
+                    last_entry,
+                });
                 return None;
             }
         }
@@ -60,16 +66,16 @@ impl Environment {
 impl Coordinator {
     /// Serves the blocked reads that need not wait any longer.
     pub(in crate::coordinator) fn resume_reads(&mut self, shell: &mut dyn Shell, now: Now) {
-        self.env.housekeeping.retry_reads_at = now.mono + RETRY_EVERY;
-        for read in std::mem::take(&mut self.env.housekeeping.blocked_reads) {
+        self.env.transaction_state.retry_reads_at = now.mono + RETRY_INTERVAL;
+        for read in std::mem::take(&mut self.env.transaction_state.blocked_reads) {
             let state = self.env.config.transactions.lock();
-            let earlier = state
-                .blocking(read.key.key().hash64(), false)
-                .filter(|entry| entry.sequence <= read.last_entry && entry.timing.applies_to(read.quorums));
+            let earlier = state.blocking(read.key.key().hash64(), false).filter(|entry| {
+                entry.sequence <= read.last_entry && entry.timing.applies_to(read.quorum_mode)
+            });
             let in_doubt_at = earlier.map(|entry| entry.timing.in_doubt_at).max();
             drop(state);
             match in_doubt_at {
-                Some(at) if at > now.mono => self.env.housekeeping.blocked_reads.push(read),
+                Some(at) if at > now.mono => self.env.transaction_state.blocked_reads.push(read),
                 Some(_) => {
                     self.on_store_result(shell, now, read.ticket, Err(Reason::InDoubt));
                 }

@@ -25,10 +25,10 @@ use crate::node::NodeId;
 use crate::ring::bit;
 use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Ballot, Decision, NextStep, PaxosReply, PaxosRequest, Proposer};
-use crate::transaction::{Members, TransactionId};
+use crate::transaction::{TransactionId, TransactionMembers};
 
 /// How often a worker checks the table while it is not empty.
-const CHECK_EVERY: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Nodes start recovery one after another at this interval, so that their ballots rarely compete.
 const STAGGER: Duration = Duration::from_millis(40);
 const STAGGER_STEPS_MAX: usize = 6;
@@ -57,11 +57,11 @@ impl Timing {
 
 impl Environment {
     pub(super) fn schedule_check(&mut self, now: MonoMicros) {
-        self.housekeeping.check_at.get_or_insert(now + CHECK_EVERY);
+        self.transaction_state.check_at.get_or_insert(now + CHECK_INTERVAL);
     }
 
     /// Schedules the recovery of transaction `id` for the next check, unless recovery has already started.
-    pub(super) fn expedite(&mut self, now: MonoMicros, id: TransactionId) {
+    pub(super) fn expedite_recovery(&mut self, now: MonoMicros, id: TransactionId) {
         if let Some(entry) = self.config.transactions.lock().entries.get_mut(&id)
             && entry.timing.attempts == 0
         {
@@ -75,7 +75,7 @@ impl Environment {
     }
 
     /// Whether `node` has left the cluster since a transaction with `members` began.
-    fn has_left(&self, node: NodeId, members: &Members) -> bool {
+    fn has_left(&self, node: NodeId, members: &TransactionMembers) -> bool {
         !self.is_reachable(node) && self.epoch >= members.epoch && !self.ring.contains(node)
     }
 
@@ -93,7 +93,7 @@ impl Environment {
     /// Whether the acceptor `node` of `entry` will never vote again. A dead node stays in the ring until the
     /// transition that removes it has ended, and that transition waits for intents, so the node must count as
     /// gone earlier.
-    fn has_departed(&self, node: NodeId, entry: &Entry, now: MonoMicros) -> bool {
+    fn will_never_vote(&self, node: NodeId, entry: &Entry, now: MonoMicros) -> bool {
         let remains_owner = |slot| {
             let (masks, index) =
                 (self.ring.owner_masks(slot), self.ring.replicas(slot).iter().position(|&id| id == node));
@@ -105,14 +105,14 @@ impl Environment {
     }
 
     /// This node's delay before it recovers a transaction with `members`.
-    fn stagger(&self, members: &Members) -> Duration {
-        let before =
+    fn stagger_delay(&self, members: &TransactionMembers) -> Duration {
+        let earlier_nodes =
             members.nodes.iter().filter(|&&node| node < self.config.node && self.is_alive(node)).count();
-        STAGGER * u32::try_from(before.min(STAGGER_STEPS_MAX)).unwrap_or_default()
+        STAGGER * u32::try_from(earlier_nodes.min(STAGGER_STEPS_MAX)).unwrap_or_default()
     }
 
     /// Updates the timing of `entry`. Returns a recovery if one is due and may succeed.
-    fn check(
+    fn check_entry(
         &self,
         shell: &mut dyn Shell,
         now: MonoMicros,
@@ -123,19 +123,19 @@ impl Environment {
             && entry.timing.ballot == Ballot::ZERO
             && !self.is_reachable(id.coordinator())
         {
-            entry.timing.recover_at = entry.timing.recover_at.min(now + self.stagger(&entry.members));
+            entry.timing.recover_at = entry.timing.recover_at.min(now + self.stagger_delay(&entry.members));
         }
         if now < entry.timing.recover_at.min(entry.timing.in_doubt_at) {
             return None;
         }
         let (members, is_decided) = (&entry.members, entry.record.decision.is_some());
-        let departed: Vec<bool> =
-            members.acceptors.iter().map(|&node| self.has_departed(node, entry, now)).collect();
+        let is_abstaining: Vec<bool> =
+            members.acceptors.iter().map(|&node| self.will_never_vote(node, entry, now)).collect();
         let voters = members
             .acceptors
             .iter()
-            .zip(&departed)
-            .filter(|&(&node, &has_departed)| has_departed || self.is_reachable(node));
+            .zip(&is_abstaining)
+            .filter(|&(&node, &will_never_vote)| will_never_vote || self.is_reachable(node));
         let has_quorum = 2 * voters.count() > members.acceptors.len();
         let skipped: Vec<NodeId> =
             members.nodes.iter().copied().filter(|&node| self.may_skip(node, (id, entry), now)).collect();
@@ -160,7 +160,7 @@ impl Environment {
         (timing.attempts, timing.recover_at) =
             (timing.attempts.saturating_add(1), now + 2 * self.config.timeout);
         let mut proposer = Proposer::new(timing.ballot, members.acceptors.len());
-        for index in (0..departed.len()).filter(|&index| departed.get(index) == Some(&true)) {
+        for index in (0..is_abstaining.len()).filter(|&index| is_abstaining.get(index) == Some(&true)) {
             proposer.on_reply(index, Some(PaxosReply::Abstained));
         }
         let (members, sequence, ballot) = (members.clone(), entry.sequence, timing.ballot);
@@ -184,7 +184,7 @@ impl Coordinator {
     pub fn recover_transactions(&mut self, now: Now) {
         for entry in self.env.config.transactions.lock().entries.values_mut() {
             if entry.timing.in_doubt_at == MonoMicros::default() {
-                entry.timing = Timing { recover_at: now.mono, ..self.env.timing(now.mono, 0) };
+                entry.timing = Timing { recover_at: now.mono, ..self.env.new_timing(now.mono, 0) };
             }
         }
         self.env.schedule_check(now.mono);
@@ -192,28 +192,28 @@ impl Coordinator {
 
     /// Resumes blocked reads, and begins the recoveries that are due.
     pub(in crate::coordinator) fn tick_transactions(&mut self, shell: &mut dyn Shell, now: Now) {
-        if self.env.housekeeping.check_at.take_if(|at| *at <= now.mono).is_some() {
+        if self.env.transaction_state.check_at.take_if(|at| *at <= now.mono).is_some() {
             self.check_transactions(shell, now);
         }
-        if self.env.housekeeping.retry_reads_at <= now.mono {
+        if self.env.transaction_state.retry_reads_at <= now.mono {
             self.resume_reads(shell, now);
         }
     }
 
     fn check_transactions(&mut self, shell: &mut dyn Shell, now: Now) {
-        let (mut due, mut orphaned) = (Vec::new(), Vec::new());
+        let (mut due, mut incomplete) = (Vec::new(), Vec::new());
         let mut state = self.env.config.transactions.lock();
         for (&id, entry) in &mut state.entries {
             if entry.members.acceptors.is_empty() {
-                orphaned.push(id);
+                incomplete.push(id);
             } else if self.has_ring() {
-                due.extend(self.env.check(shell, now.mono, id, entry));
+                due.extend(self.env.check_entry(shell, now.mono, id, entry));
             }
         }
         let is_empty = state.entries.is_empty();
         drop(state);
-        orphaned.into_iter().for_each(|id| self.env.forget(shell, now.mono, id));
-        self.env.delete_obsolete(shell);
+        incomplete.into_iter().for_each(|id| self.env.delete_record(shell, now.mono, id));
+        self.env.delete_obsolete_log_entries(shell);
         if !is_empty {
             self.env.schedule_check(now.mono);
         }
@@ -227,7 +227,7 @@ impl Coordinator {
 #[derive(Debug)]
 pub(crate) struct RecoveryOp {
     id: TransactionId,
-    members: Members,
+    members: TransactionMembers,
     /// The sequence number of the entry being recovered.
     sequence: u64,
     ballot: Ballot,
@@ -262,18 +262,24 @@ impl RecoveryOp {
             Message::Paxos { request, transaction: self.id, step, members: Some(self.members.clone()) };
         for node in nodes {
             let reply = if cx.is_self(node) {
-                cx.env.vote(cx.shell, cx.now.mono, (self.id, None), step, Requester::Local(request))
+                cx.env.handle_paxos_request(
+                    cx.shell,
+                    cx.now.mono,
+                    (self.id, None),
+                    step,
+                    Requester::Local(request),
+                )
             } else {
                 (!cx.send(node, &message)).then_some(Content::PeerLost)
             };
             if let Some(reply) = reply {
-                self.count(cx, node, &reply);
+                self.record_reply(cx, node, &reply);
             }
         }
         self.advance(cx)
     }
 
-    fn count(&mut self, cx: &Context<'_>, from: NodeId, content: &Content) {
+    fn record_reply(&mut self, cx: &Context<'_>, from: NodeId, content: &Content) {
         let Some(position) = self.awaited.iter().position(|&node| node == from) else { return };
         self.awaited.swap_remove(position);
         let reply = if let Content::Voted(reply) = *content { Some(reply) } else { None };
@@ -289,7 +295,9 @@ impl RecoveryOp {
     }
 
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
-        let Some(known) = self.with_entry(cx, |entry| entry.record.decision) else { return Action::Remove };
+        let Some(known_decision) = self.with_entry(cx, |entry| entry.record.decision) else {
+            return Action::Remove;
+        };
         if self.round == ANNOUNCING {
             return if self.awaited.is_empty() { self.finish(cx) } else { Action::Wait };
         }
@@ -298,7 +306,7 @@ impl RecoveryOp {
         if self.awaited.contains(&cx.env.config.node) {
             return Action::Wait;
         }
-        match known.map_or_else(|| self.proposer.advance(), NextStep::Decided) {
+        match known_decision.map_or_else(|| self.proposer.advance(), NextStep::Decided) {
             NextStep::Pending => Action::Wait,
             NextStep::Failed => Action::Remove,
             NextStep::Propose { vote, acceptors } => {
@@ -317,8 +325,10 @@ impl RecoveryOp {
             }
             NextStep::Decided(decision) => {
                 let statistics = &mut cx.env.statistics;
-                statistics.recovered_commits += u64::from(known.is_none() && decision == Decision::Commit);
-                statistics.recovered_aborts += u64::from(known.is_none() && decision == Decision::Abort);
+                statistics.recovered_commits +=
+                    u64::from(known_decision.is_none() && decision == Decision::Commit);
+                statistics.recovered_aborts +=
+                    u64::from(known_decision.is_none() && decision == Decision::Abort);
                 self.send_round(cx, ANNOUNCING, self.members.nodes.clone(), PaxosRequest::Decide(decision))
             }
         }
@@ -337,7 +347,7 @@ impl Context<'_> {
     pub(super) fn forget_transaction(&mut self, id: TransactionId, nodes: impl Iterator<Item = NodeId>) {
         for node in nodes {
             if self.is_self(node) {
-                self.env.forget(self.shell, self.now.mono, id);
+                self.env.delete_record(self.shell, self.now.mono, id);
             } else {
                 self.send(node, &Message::Forget { transaction: id });
             }
@@ -361,7 +371,7 @@ impl Operation for RecoveryOp {
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         if response.applies_to(self.round) {
-            self.count(cx, response.from, &response.content);
+            self.record_reply(cx, response.from, &response.content);
         }
         self.advance(cx)
     }
@@ -371,7 +381,7 @@ impl Operation for RecoveryOp {
     }
 
     fn clean_up(&mut self, cx: &mut Context<'_>) {
-        let earliest = cx.now.mono + cx.env.stagger(&self.members);
+        let earliest = cx.now.mono + cx.env.stagger_delay(&self.members);
         self.with_entry(cx, |entry| entry.timing.recover_at = earliest + entry.timing.backoff());
     }
 }

@@ -16,11 +16,11 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::key_locks::KeyLocks;
 use super::participant::PendingWrite;
-use crate::level::Quorums;
+use crate::level::QuorumMode;
 use crate::message::Reason;
 use crate::time::MonoMicros;
 use crate::transaction::paxos::{Ballot, Decision, TransactionRecord};
-use crate::transaction::{Members, Part, TransactionId};
+use crate::transaction::{Part, TransactionId, TransactionMembers};
 
 /// The size of the counting filter that lets most reads skip the table's mutex.
 const FILTER_BUCKETS: usize = 4_096;
@@ -37,17 +37,17 @@ pub struct TransactionTable {
 pub(super) struct State {
     pub(super) entries: BTreeMap<TransactionId, Entry>,
     /// The hashes of the keys that intents block, and whether they block reads as well as writes.
-    keys: BTreeMap<(u64, TransactionId), bool>,
+    blocked_keys: BTreeMap<(u64, TransactionId), bool>,
     /// The hashes of the reserved keys.
     reserved: BTreeSet<u64>,
     /// How many entries were ever inserted.
-    pub(super) inserted: u64,
+    pub(super) inserted_count: u64,
 }
 
 /// A node's state for one transaction.
 #[derive(Debug)]
 pub(super) struct Entry {
-    pub(super) members: Members,
+    pub(super) members: TransactionMembers,
     /// The record as stored on disk.
     pub(super) record: TransactionRecord,
     pub(super) intent: Option<HeldIntent>,
@@ -60,7 +60,7 @@ pub(super) struct Entry {
     pub(super) sequence: u64,
     /// Passes a decision that this node has acknowledged to the local coordinator, even if the entry is gone
     /// by then.
-    pub(super) outcome: Option<Arc<OnceLock<Decision>>>,
+    pub(super) learned_decision: Option<Arc<OnceLock<Decision>>>,
     pub(super) timing: Timing,
 }
 
@@ -89,15 +89,24 @@ pub(super) struct Timing {
 
 impl Timing {
     /// Whether operations with `quorum_mode` must respect the intent.
-    pub(super) fn applies_to(&self, quorums: Quorums) -> bool {
-        quorums == Quorums::Strict || !self.is_partitioned
+    pub(super) fn applies_to(&self, quorum_mode: QuorumMode) -> bool {
+        quorum_mode == QuorumMode::Strict || !self.is_partitioned
     }
 }
 
 impl Entry {
-    pub(super) fn new(members: Members, intent: Option<HeldIntent>, timing: Timing) -> Entry {
+    pub(super) fn new(members: TransactionMembers, intent: Option<HeldIntent>, timing: Timing) -> Entry {
         let record = TransactionRecord::default();
-        Entry { members, record, intent, logged_chunks: 0, write: None, sequence: 0, outcome: None, timing }
+        Entry {
+            members,
+            record,
+            intent,
+            logged_chunks: 0,
+            write: None,
+            sequence: 0,
+            learned_decision: None,
+            timing,
+        }
     }
 }
 
@@ -130,14 +139,14 @@ impl TransactionTable {
 
     /// Adds `entry`, and indexes the keys of its intent.
     pub(super) fn insert(&self, state: &mut State, id: TransactionId, mut entry: Entry) {
-        state.inserted += 1;
-        entry.sequence = state.inserted;
+        state.inserted_count += 1;
+        entry.sequence = state.inserted_count;
         if let Some(intent) = &entry.intent {
             // Without locks, a writer has nothing to queue on. It waits by reading the key instead.
             let has_no_locks = intent.locks.is_empty();
             for part in intent.parts.iter().filter(|part| part.is_validated) {
                 let (hash, blocks_reads) = (part.key().hash64(), part.writes() || has_no_locks);
-                *state.keys.entry((hash, id)).or_insert_with(|| {
+                *state.blocked_keys.entry((hash, id)).or_insert_with(|| {
                     self.bucket(hash).fetch_add(1, Ordering::SeqCst);
                     false
                 }) |= blocks_reads;
@@ -151,7 +160,7 @@ impl TransactionTable {
     pub(super) fn take_intent(&self, state: &mut State, id: TransactionId) -> Option<HeldIntent> {
         let intent = state.entries.get_mut(&id)?.intent.take()?;
         for hash in intent.parts.iter().map(|part| part.key().hash64()) {
-            if state.keys.remove(&(hash, id)).is_some() {
+            if state.blocked_keys.remove(&(hash, id)).is_some() {
                 self.bucket(hash).fetch_sub(1, Ordering::SeqCst);
             }
         }
@@ -182,18 +191,19 @@ impl TransactionTable {
         &self,
         key_hash: u64,
         is_write: bool,
-        quorums: Quorums,
+        quorum_mode: QuorumMode,
         now: MonoMicros,
     ) -> Option<Reason> {
         if !self.may_block(key_hash) {
             return None;
         }
         let state = self.lock();
-        let counts = |entry: &&Entry| entry.timing.applies_to(quorums);
+        let applies = |entry: &&Entry| entry.timing.applies_to(quorum_mode);
         let in_doubt_at =
-            state.blocking(key_hash, is_write).filter(counts).map(|entry| entry.timing.in_doubt_at);
-        let by_intent = in_doubt_at.min().map(|at| if at <= now { Reason::InDoubt } else { Reason::Busy });
-        by_intent.or((is_write && state.reserved.contains(&key_hash)).then_some(Reason::Busy))
+            state.blocking(key_hash, is_write).filter(applies).map(|entry| entry.timing.in_doubt_at);
+        let intent_conflict =
+            in_doubt_at.min().map(|at| if at <= now { Reason::InDoubt } else { Reason::Busy });
+        intent_conflict.or((is_write && state.reserved.contains(&key_hash)).then_some(Reason::Busy))
     }
 
     #[expect(clippy::indexing_slicing, reason = "the index is taken modulo the length")]
@@ -206,7 +216,8 @@ impl State {
     /// The entries whose intents block a read, or a write, of keys that hash to `key_hash`.
     pub(super) fn blocking(&self, key_hash: u64, is_write: bool) -> impl Iterator<Item = &Entry> {
         let (first, last) = (Version::ZERO, Version { hlc: Hlc(u64::MAX), node: u64::MAX });
-        let listed = self.keys.range((key_hash, TransactionId(first))..=(key_hash, TransactionId(last)));
+        let listed =
+            self.blocked_keys.range((key_hash, TransactionId(first))..=(key_hash, TransactionId(last)));
         listed
             .filter(move |(_, blocks_reads)| is_write || **blocks_reads)
             .map(|((_, id), _)| self.entries.get(id).expect("a key is listed only while its entry exists"))

@@ -5,22 +5,22 @@ use std::collections::BTreeSet;
 use super::*;
 use crate::topology::MEMBERS_MAX;
 
-const COUNT: u64 = MEMBERS_MAX as u64;
+const MEMBER_COUNT: u64 = MEMBERS_MAX as u64;
 
 /// An ID that uses all 64 bits, like a random one.
-fn spread(index: u64) -> u64 {
+fn scattered_id(index: u64) -> u64 {
     index.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1
 }
 
-fn large() -> (Topology, Vec<NodeId>) {
-    let ids: Vec<u64> = (1..=COUNT).map(spread).collect();
+fn large_cluster() -> (Topology, Vec<NodeId>) {
+    let ids: Vec<u64> = (1..=MEMBER_COUNT).map(scattered_id).collect();
     (topology(ids.iter().copied()), ids.into_iter().map(NodeId).collect())
 }
 
 /// A node that has every member's entries, and heartbeat `counter` from each.
 fn node_with_full_state(index: usize, ids: &[NodeId], topology: &Topology, counter: u64) -> Gossip {
     let mut gossip = node(ids[index].0, 1, topology, START);
-    let values = node_state(1).values();
+    let values = node_state(1).encode_values();
     for peer in gossip.members.iter_mut() {
         peer.heartbeat = Heartbeat { incarnation: 1, counter };
         if peer.id != ids[index] {
@@ -32,13 +32,13 @@ fn node_with_full_state(index: usize, ids: &[NodeId], topology: &Topology, count
 
 #[test]
 fn messages_are_bounded_and_pages_cover_all_members() {
-    let (topology, ids) = large();
+    let (topology, ids) = large_cluster();
     let mut nodes =
         [node_with_full_state(0, &ids, &topology, 40_000), node_with_full_state(1, &ids, &topology, 40_001)];
     let mut seen = BTreeSet::new();
     let mut pages = 0;
     while seen.len() < ids.len() {
-        let syn = nodes[0].syn();
+        let syn = nodes[0].build_syn();
         assert!(syn.encoded_bytes() > MESSAGE_BYTES_MAX - 2 * DIGEST_BYTES_MAX, "a page fills the message");
         let before = seen.len();
         seen.extend(syn.digests.iter().map(|digest| digest.id));
@@ -54,16 +54,16 @@ fn messages_are_bounded_and_pages_cover_all_members() {
 
 #[test]
 fn a_new_node_receives_the_state_of_all_members() {
-    let (topology, ids) = large();
+    let (topology, ids) = large_cluster();
     let mut nodes = vec![node(ids[0].0, 1, &topology, START), node_with_full_state(1, &ids, &topology, 7)];
     let mut exchanges = 0;
-    let is_known = |gossip: &Gossip| {
+    let knows_all_members = |gossip: &Gossip| {
         gossip.members.iter().all(|peer| node_state::NodeState::from_entries(&peer.entries).is_some())
     };
-    while !is_known(&nodes[0]) {
+    while !knows_all_members(&nodes[0]) {
         exchange(&mut nodes, 0, 1, START);
         exchanges += 1;
-        assert!(exchanges < 400, "all entries of {COUNT} members need about a megabyte");
+        assert!(exchanges < 400, "all entries of {MEMBER_COUNT} members need about a megabyte");
     }
     // Exclude node 1, because its peer was set up with a heartbeat that node 1 has not reached yet.
     let others = |gossip: &Gossip| {
@@ -74,31 +74,32 @@ fn a_new_node_receives_the_state_of_all_members() {
 
 #[test]
 fn urgent_updates_are_piggybacked_on_every_page() {
-    let (topology, ids) = large();
+    let (topology, ids) = large_cluster();
     let mut nodes =
         [node_with_full_state(0, &ids, &topology, 9), node_with_full_state(1, &ids, &topology, 9)];
     let third = ids[2];
-    let at = nodes[0].members.find(0, third).unwrap();
+    let index = nodes[0].members.find(0, third).unwrap();
     let delta = Delta {
         id: third,
         incarnation: 1,
-        after: 1,
+        after_version: 1,
         entries: [GossipEntry { kind: 5, version: 2, value: [9, 0, 0, 0].into() }].into(),
     };
     nodes[0].apply_delta(&delta, &mut Vec::new());
     // Use a page that does not include the third node.
     for round in 0..=PIGGYBACK_ROUNDS {
-        nodes[0].page_start = at + 1;
-        let syn = nodes[0].syn();
+        nodes[0].page_start = index + 1;
+        let syn = nodes[0].build_syn();
         assert!(syn.digests.iter().any(|digest| digest.id == third), "round {round}");
         nodes[0].tick(at_round(round), &mut Vec::new());
     }
-    nodes[0].page_start = at + 1;
-    assert!(!nodes[0].syn().digests.iter().any(|digest| digest.id == third), "piggybacking has ended");
-    nodes[0].apply_delta(&Delta { after: 2, entries: load(3).into(), ..delta }, &mut Vec::new());
-    nodes[0].page_start = at + 1;
+    nodes[0].page_start = index + 1;
+    assert!(!nodes[0].build_syn().digests.iter().any(|digest| digest.id == third), "piggybacking has ended");
+    nodes[0]
+        .apply_delta(&Delta { after_version: 2, entries: load_entries(3).into(), ..delta }, &mut Vec::new());
+    nodes[0].page_start = index + 1;
     assert!(
-        !nodes[0].syn().digests.iter().any(|digest| digest.id == third),
+        !nodes[0].build_syn().digests.iter().any(|digest| digest.id == third),
         "a load change is not piggybacked"
     );
 }
@@ -107,16 +108,16 @@ fn at_round(round: u64) -> MonoMicros {
     at(round * 1_000)
 }
 
-fn load(version: u64) -> Vec<GossipEntry> {
+fn load_entries(version: u64) -> Vec<GossipEntry> {
     vec![GossipEntry { kind: 8, version, value: 5u64.to_le_bytes().into() }]
 }
 
 #[test]
 fn the_number_of_piggybacked_updates_is_bounded() {
-    let (topology, ids) = large();
+    let (topology, ids) = large_cluster();
     let mut gossip = node_with_full_state(0, &ids, &topology, 9);
     ids.iter().for_each(|id| gossip.piggyback(*id));
     gossip.piggyback(ids[ids.len() - 1]);
     assert_eq!(gossip.piggybacked.len(), PIGGYBACK_MEMBERS_MAX);
-    assert!(gossip.syn().encoded_bytes() <= MESSAGE_BYTES_MAX);
+    assert!(gossip.build_syn().encoded_bytes() <= MESSAGE_BYTES_MAX);
 }

@@ -29,13 +29,16 @@ fn number() -> impl Strategy<Value = u64> {
 }
 
 fn message() -> impl Strategy<Value = GossipMessage> {
-    let digest = (1u64.., number(), number(), number()).prop_map(|(raw, incarnation, counter, version)| {
-        Digest { id: id(raw), heartbeat: Heartbeat { incarnation, counter }, version }
-    });
-    let delta = (1u64.., number(), entries()).prop_map(|(raw, incarnation, entries)| Delta {
-        id: id(raw),
+    let digest =
+        (1u64.., number(), number(), number()).prop_map(|(raw_id, incarnation, counter, version)| Digest {
+            id: id(raw_id),
+            heartbeat: Heartbeat { incarnation, counter },
+            version,
+        });
+    let delta = (1u64.., number(), entries()).prop_map(|(raw_id, incarnation, entries)| Delta {
+        id: id(raw_id),
         incarnation,
-        after: 0,
+        after_version: 0,
         entries: entries.into(),
     });
     let step = prop_oneof![Just(GossipStep::Syn), Just(GossipStep::Ack), Just(GossipStep::Ack2)];
@@ -129,9 +132,9 @@ proptest! {
             progress: TransitionProgress { epoch: numbers.1, fence: oldest_hint.map(|at| gyre_storage::Hlc(at | 1)), units_done: 1, units_total: numbers.0, seconds: 7, bytes: numbers.2 },
         };
         let mut entries = GossipEntries::default();
-        entries.publish(node_state.values().to_vec());
+        entries.publish(node_state.encode_values().to_vec());
         prop_assert_eq!(NodeState::from_entries(&entries), Some(node_state));
-        prop_assert!(entries.list().iter().all(|entry| node_state::check(entry).is_ok()));
+        prop_assert!(entries.list().iter().all(|entry| node_state::validate(entry).is_ok()));
         prop_assert_eq!(NodeState::from_entries(&GossipEntries::default()), None);
     }
 
@@ -158,8 +161,8 @@ proptest! {
             if a == b || is_lost {
                 continue;
             }
-            let from = own(&nodes[a]);
-            in_flight.push((from, b, nodes[a].syn()));
+            let from = id_of(&nodes[a]);
+            in_flight.push((from, b, nodes[a].build_syn()));
             if is_late {
                 continue;
             }
@@ -168,7 +171,7 @@ proptest! {
                 for _ in 0..=(action % 2) {
                     let (response, _) = deliver(&mut nodes[to], from, &message, START);
                     if let Some(response) = response {
-                        in_flight.push((own(&nodes[to]), usize::try_from(from.0 - 1).unwrap(), response));
+                        in_flight.push((id_of(&nodes[to]), usize::try_from(from.0 - 1).unwrap(), response));
                     }
                 }
             }
@@ -178,12 +181,12 @@ proptest! {
             (0..5).for_each(|a| { exchange(&mut nodes, a, (a + 1) % 5, START); });
         }
         for (index, incarnation) in incarnations.into_iter().enumerate() {
-            let truth = nodes[index].peer(id(index as u64 + 1), START).unwrap();
-            prop_assert_eq!(truth.heartbeat.incarnation, incarnation);
+            let actual = nodes[index].peer(id(index as u64 + 1), START).unwrap();
+            prop_assert_eq!(actual.heartbeat.incarnation, incarnation);
             for observer in &nodes {
-                let seen = observer.peer(truth.id, START).unwrap();
-                prop_assert_eq!(&seen.node_state, &truth.node_state);
-                prop_assert_eq!((seen.heartbeat, seen.version), (truth.heartbeat, truth.version));
+                let seen = observer.peer(actual.id, START).unwrap();
+                prop_assert_eq!(&seen.node_state, &actual.node_state);
+                prop_assert_eq!((seen.heartbeat, seen.version), (actual.heartbeat, actual.version));
             }
         }
     }
@@ -195,8 +198,8 @@ fn a_known_entry_with_a_malformed_value_is_rejected() {
         [(1, &[9]), (1, &[1, 1]), (2, &[0, 0, 1, 0]), (4, &[2]), (5, &[1, 2, 3]), (9, &[1, 2])];
     for (kind, value) in bad {
         let entry = GossipEntry { kind, version: 1, value: value.into() };
-        assert!(node_state::check(&entry).is_err(), "{entry:?}");
-        let deltas = vec![Delta { id: id(1), incarnation: 1, after: 0, entries: [entry].into() }];
+        assert!(node_state::validate(&entry).is_err(), "{entry:?}");
+        let deltas = vec![Delta { id: id(1), incarnation: 1, after_version: 0, entries: [entry].into() }];
         let message = GossipMessage {
             step: GossipStep::Ack,
             topology: TopologyFingerprint::default(),
@@ -213,14 +216,17 @@ fn messages_that_exceed_a_limit_are_rejected() {
         step: GossipStep::Ack,
         topology: TopologyFingerprint::default(),
         digests: vec![],
-        deltas: vec![Delta { id: id(1), incarnation: 1, after, entries: entries.into() }],
+        deltas: vec![Delta { id: id(1), incarnation: 1, after_version: after, entries: entries.into() }],
     };
     let entry = |kind, version, bytes| GossipEntry { kind, version, value: vec![0; bytes].into() };
     let decodes = |message: &GossipMessage| GossipMessage::decode(&encoded(message)).is_ok();
     assert!(decodes(&message(vec![entry(100, 1, ENTRY_BYTES_MAX)], 0)));
     assert!(!decodes(&message(vec![entry(100, 1, ENTRY_BYTES_MAX + 1)], 0)), "the value is too long");
     assert!(!decodes(&message(vec![entry(100, 0, 1)], 0)), "version 0 is invalid");
-    assert!(!decodes(&message(vec![entry(100, 5, 1)], 5)), "the entry is not newer than the delta's base version");
+    assert!(
+        !decodes(&message(vec![entry(100, 5, 1)], 5)),
+        "the entry is not newer than the delta's base version"
+    );
     assert!(!decodes(&message(vec![entry(101, 1, 1), entry(100, 1, 1)], 0)), "the kinds are out of order");
     assert!(!decodes(&message(vec![entry(100, 1, 1), entry(100, 2, 1)], 0)), "a kind occurs twice");
     let many = |count: u8| (100..100 + count).map(|kind| entry(kind, 1, 1)).collect::<Vec<_>>();
@@ -268,7 +274,7 @@ fn the_encoding_does_not_change() {
         deltas: vec![Delta {
             id: id(0x1003),
             incarnation: 2,
-            after: 4,
+            after_version: 4,
             entries: [GossipEntry { kind: 1, version: 5, value: [1].into() }].into(),
         }],
     };

@@ -36,7 +36,7 @@ fn short_vec<T: std::fmt::Debug>(item: impl Strategy<Value = T>) -> impl Strateg
 }
 
 fn element() -> impl Strategy<Value = ElementId> {
-    any::<u128>().prop_map(|at| ElementId { kind: ElementKind::Set, raw: at })
+    any::<u128>().prop_map(|raw| ElementId { kind: ElementKind::Set, raw })
 }
 
 fn work() -> impl Strategy<Value = RepairWork> {
@@ -130,8 +130,8 @@ proptest! {
     ) {
         let mut bytes = encoded(&message);
         prop_assert_eq!(RepairMessage::decode(&bytes[..cut.index(bytes.len())]), Err(Malformed));
-        let at = corruption.0.index(bytes.len());
-        bytes[at] ^= corruption.1;
+        let index = corruption.0.index(bytes.len());
+        bytes[index] ^= corruption.1;
         let _ = RepairMessage::decode(&bytes);
     }
 

@@ -18,7 +18,7 @@ use world::{Node, World, ring, scramble, version};
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// A two-node cluster in which both nodes have the same `keys` keys.
-fn two_equal_nodes(keys: usize) -> World {
+fn two_nodes_in_sync(keys: usize) -> World {
     let mut world = World::new(2, 2);
     for n in 0..keys {
         world.put(&[1, 2], &format!("key-{n}"), &[7; 32], version(1_000, 1));
@@ -41,12 +41,17 @@ fn repair_all(world: &mut World) {
 
 #[test]
 fn equal_replicas_exchange_few_messages_and_no_rows() {
-    let mut world = two_equal_nodes(20_000);
-    world.run(Duration::from_secs(30));
-    let ended: Vec<_> = world.nodes.values().flat_map(|node| &node.ended).collect();
+    let mut world = two_nodes_in_sync(20_000);
+    world.run_for(Duration::from_secs(30));
+    let ended: Vec<_> = world.nodes.values().flat_map(|node| &node.ended_sessions).collect();
     assert_eq!(ended.len(), 1, "only one node initiates: {ended:?}");
     assert_eq!((world.rows_sent(), world.stats().keys_listed), (0, 0));
-    assert!(world.bytes < 1_000 && world.messages < 40, "{} bytes, {} messages", world.bytes, world.messages);
+    assert!(
+        world.bytes_sent < 1_000 && world.messages_sent < 40,
+        "{} bytes, {} messages",
+        world.bytes_sent,
+        world.messages_sent
+    );
     let clocks: Vec<Hlc> =
         [1, 2].iter().flat_map(|&id| [0, SLOTS - 1].map(|slot| world.verified(id, slot))).collect();
     assert!(
@@ -57,9 +62,9 @@ fn equal_replicas_exchange_few_messages_and_no_rows() {
 
 #[test]
 fn nearly_all_rows_sent_are_rows_that_differ() {
-    for differ in [1usize, 20, 2_000] {
-        let mut world = two_equal_nodes(20_000);
-        for n in 0..differ {
+    for differing_keys in [1usize, 20, 2_000] {
+        let mut world = two_nodes_in_sync(20_000);
+        for n in 0..differing_keys {
             let (node, key) = (1 + n as u64 % 2, format!("key-{}", n * 7 % 20_000));
             match n % 3 {
                 0 => world.node(node).put(&key, b"newer", version(2_000, 2)),
@@ -67,13 +72,20 @@ fn nearly_all_rows_sent_are_rows_that_differ() {
                 _ => world.node(node).put(&format!("new-{n}"), b"only here", version(2_000, 2)),
             }
         }
-        world.run(Duration::from_secs(15));
-        world.settle(MINUTE * 5);
-        world.assert_equal();
+        world.run_for(Duration::from_secs(15));
+        world.run_until_idle(MINUTE * 5);
+        world.assert_replicas_equal();
         let rows = world.rows_sent();
-        println!("{differ} of 20,000 differ: {rows} rows, {} bytes, {:?}", world.bytes, world.stats());
-        assert!(rows as f64 <= differ as f64 * 1.1 + 4.0, "{rows} rows for {differ} that differ");
-        let per_row = world.bytes / differ as u64;
+        println!(
+            "{differing_keys} of 20,000 differ: {rows} rows, {} bytes, {:?}",
+            world.bytes_sent,
+            world.stats()
+        );
+        assert!(
+            rows as f64 <= differing_keys as f64 * 1.1 + 4.0,
+            "{rows} rows for {differing_keys} that differ"
+        );
+        let per_row = world.bytes_sent / differing_keys as u64;
         assert!(per_row < 2_500, "{per_row} bytes per differing row");
     }
 }
@@ -84,9 +96,9 @@ fn an_empty_node_receives_all_rows_in_bounded_steps() {
     for n in 0..5_000 {
         world.put(&[1], &format!("key-{n}"), &[7; 32], version(1_000, 1));
     }
-    world.run(Duration::from_secs(15));
-    world.settle(MINUTE);
-    world.assert_equal();
+    world.run_for(Duration::from_secs(15));
+    world.run_until_idle(MINUTE);
+    world.assert_replicas_equal();
     assert_eq!(world.rows_sent(), 5_000);
     let compared = world.stats().ranges_compared;
     assert!(compared < 64, "ranges that one side lacks are not split: {compared}");
@@ -101,10 +113,10 @@ fn rows_sent_to_empty_node(keys: u64, delay: Duration) -> u64 {
     }
     world.down = vec![NodeId(2)];
     repair_all(&mut world);
-    world.run(delay);
+    world.run_for(delay);
     world.down.clear();
-    world.settle(MINUTE);
-    world.assert_equal();
+    world.run_until_idle(MINUTE);
+    world.assert_replicas_equal();
     world.rows_sent()
 }
 
@@ -130,12 +142,12 @@ fn only_the_differing_buckets_of_a_large_collection_are_sent() {
     world.node(1).put_members("set", 7..8, false, version(2_000, 1));
     world.node(2).put_members("set", 70..71, false, version(2_000, 2));
     world.node(2).put_members("set", 100_000..100_001, true, version(2_001, 2));
-    world.run(Duration::from_secs(15));
-    world.settle(MINUTE);
-    world.assert_equal();
+    world.run_for(Duration::from_secs(15));
+    world.run_until_idle(MINUTE);
+    world.assert_replicas_equal();
     assert_eq!(world.node(1).read("set").elements().map(|set| set.len(ElementKind::Set)), Some(99_999));
-    println!("{} rows, {} bytes", world.rows_sent(), world.bytes);
-    assert!(world.bytes < 60_000, "{} bytes of 4,000,000", world.bytes);
+    println!("{} rows, {} bytes", world.rows_sent(), world.bytes_sent);
+    assert!(world.bytes_sent < 60_000, "{} bytes of 4,000,000", world.bytes_sent);
 }
 
 #[test]
@@ -143,19 +155,19 @@ fn a_large_collection_that_one_side_mostly_lacks_is_sent_in_full() {
     let mut world = World::new(2, 2);
     world.node(1).put_members("set", 0..5_000, true, version(1_000, 1));
     world.node(2).put_members("set", 9_000..9_001, true, version(1_001, 2));
-    world.run(Duration::from_secs(15));
-    world.settle(MINUTE);
-    world.assert_equal();
+    world.run_for(Duration::from_secs(15));
+    world.run_until_idle(MINUTE);
+    world.assert_replicas_equal();
     assert_eq!(world.node(2).read("set").elements().map(|set| set.len(ElementKind::Set)), Some(5_001));
 }
 
 #[test]
-fn a_multipage_collection_is_sent_once_in_either_direction() {
+fn a_multipage_collection_is_sent_once_whichever_node_holds_it() {
     for (holder, other) in [(1, 2), (2, 1)] {
         let mut world = World::new(2, 2);
         world.node(holder).put_members("set", 0..90_000, true, version(1_000, 1));
-        world.run(Duration::from_secs(15));
-        world.settle(MINUTE);
+        world.run_for(Duration::from_secs(15));
+        world.run_until_idle(MINUTE);
         assert_eq!(
             world.node(other).read("set").elements().map(|set| set.len(ElementKind::Set)),
             Some(90_000)
@@ -175,9 +187,9 @@ fn many_keys_in_one_slot_and_large_values_are_repaired() {
             version(1, 1),
         );
     }
-    world.run(Duration::from_secs(15));
-    world.settle(MINUTE);
-    world.assert_equal();
+    world.run_for(Duration::from_secs(15));
+    world.run_until_idle(MINUTE);
+    world.assert_replicas_equal();
     assert_eq!(world.rows_sent(), 1_500);
 }
 
@@ -185,14 +197,14 @@ fn many_keys_in_one_slot_and_large_values_are_repaired() {
 fn counter_cells_are_sent_in_both_directions() {
     let mut world = World::new(2, 2);
     world.put(&[1, 2], "n", b"10", version(1, 1));
-    world.node(1).add("n", 71, version(1, 1), 5, version(2, 1));
-    world.node(2).add("n", 72, version(1, 1), 6, version(3, 2));
+    world.node(1).put_counter("n", 71, version(1, 1), 5, version(2, 1));
+    world.node(2).put_counter("n", 72, version(1, 1), 6, version(3, 2));
     // One side has the newer row, and the other has a cell that the first lacks.
-    world.node(1).add("m", 71, version(0, 0), 5, version(2, 1));
+    world.node(1).put_counter("m", 71, version(0, 0), 5, version(2, 1));
     world.node(2).put("m", b"1", version(1, 2));
-    world.run(Duration::from_secs(15));
-    world.settle(MINUTE);
-    world.assert_equal();
+    world.run_for(Duration::from_secs(15));
+    world.run_until_idle(MINUTE);
+    world.assert_replicas_equal();
     assert_eq!(world.node(1).read("n").counters().count(), 2);
     assert_eq!(
         world.rows_sent(),
@@ -214,17 +226,17 @@ fn all_replicas_converge_in_a_larger_cluster() {
             version(1_000 + n, 1),
         );
     }
-    world.run(Duration::from_secs(20));
-    world.settle(MINUTE * 10);
+    world.run_for(Duration::from_secs(20));
+    world.run_until_idle(MINUTE * 10);
     // A row received from one peer reaches the next peer in the following session.
     repair_all(&mut world);
-    world.settle(MINUTE * 10);
-    world.assert_equal();
+    world.run_until_idle(MINUTE * 10);
+    world.assert_replicas_equal();
 }
 
 #[test]
 fn a_session_completes_under_continuous_writes() {
-    let mut world = two_equal_nodes(2_000);
+    let mut world = two_nodes_in_sync(2_000);
     let mut n = 0u64;
     world.before_work = Some(Box::new(move |nodes: &BTreeMap<NodeId, Node>, id| {
         for _ in 0..20 {
@@ -232,21 +244,21 @@ fn a_session_completes_under_continuous_writes() {
             nodes[&id].put(&format!("key-{}", n * 37 % 2_000), b"again", version(10_000 + n, id.0));
         }
     }));
-    world.run(Duration::from_secs(15));
-    world.settle(MINUTE * 10);
-    let ended: Vec<_> = world.nodes.values().flat_map(|node| node.ended.clone()).collect();
+    world.run_for(Duration::from_secs(15));
+    world.run_until_idle(MINUTE * 10);
+    let ended: Vec<_> = world.nodes.values().flat_map(|node| node.ended_sessions.clone()).collect();
     assert!(ended.iter().any(|(_, _, error)| error.is_none()), "{ended:?}");
     world.before_work = None;
     repair_all(&mut world);
-    world.settle(MINUTE * 10);
-    world.assert_equal();
+    world.run_until_idle(MINUTE * 10);
+    world.assert_replicas_equal();
 }
 
 /// Once a slot is verified, both sides hold every row from before the session, regardless of concurrent
 /// writes.
 #[test]
 fn both_replicas_hold_all_rows_from_before_the_verified_time() {
-    let mut world = two_equal_nodes(500);
+    let mut world = two_nodes_in_sync(500);
     for n in 0..200 {
         world.node(1 + n % 2).put(&format!("key-{n}"), b"old", version(2_000, 1));
     }
@@ -255,8 +267,8 @@ fn both_replicas_hold_all_rows_from_before_the_verified_time() {
         n += 1;
         nodes[&id].put(&format!("key-{}", n * 37 % 500), b"again", version(10_000 + n, id.0));
     }));
-    world.run(Duration::from_secs(15));
-    world.settle(MINUTE * 10);
+    world.run_for(Duration::from_secs(15));
+    world.run_until_idle(MINUTE * 10);
     for n in 0..200 {
         let key = format!("key-{n}");
         let slot = KeyRef::new(0, key.as_bytes()).slot();
@@ -276,11 +288,11 @@ fn the_rate_limit_bounds_the_records_transferred() {
     let now = world.now;
     [1, 2].into_iter().for_each(|id| world.node(id).core.set_limits(now, MINUTE, 200));
     repair_all(&mut world);
-    world.run(Duration::from_secs(5));
+    world.run_for(Duration::from_secs(5));
     let sent = (0..3_000).filter(|n| !world.node(2).read(&format!("key-{n}")).is_absent()).count();
     assert!((300..=1_300).contains(&sent), "five seconds at 200 records/s, plus one step: {sent}");
-    world.settle(MINUTE);
-    world.assert_equal();
+    world.run_until_idle(MINUTE);
+    world.assert_replicas_equal();
 }
 
 #[test]
@@ -292,7 +304,7 @@ fn an_interrupted_session_repeats_at_most_one_portion() {
     let now = world.now;
     [1, 2].into_iter().for_each(|id| world.node(id).core.set_limits(now, MINUTE * 10, 1_000));
     repair_all(&mut world);
-    world.run(Duration::from_millis(2_500));
+    world.run_for(Duration::from_millis(2_500));
     let progress = |world: &World| {
         world.nodes.values().flat_map(|node| node.core.status(world.now).pairs).find_map(|pair| {
             match pair.state {
@@ -304,59 +316,59 @@ fn an_interrupted_session_repeats_at_most_one_portion() {
     let (done, total) = progress(&world).expect("a session is running");
     assert!(done > 0 && total == usize::from(SLOTS), "{done} of {total}");
     world.down = vec![NodeId(2)];
-    world.run(Duration::from_secs(30));
-    assert!(!world.nodes.values().any(|node| node.ended.iter().any(|(.., error)| error.is_none())));
-    let lost = world.nodes.values().find_map(|node| node.ended.first().copied()).unwrap();
-    assert_eq!(lost.2, Some(RepairError::PeerLost));
+    world.run_for(Duration::from_secs(30));
+    assert!(!world.nodes.values().any(|node| node.ended_sessions.iter().any(|(.., error)| error.is_none())));
+    let aborted = world.nodes.values().find_map(|node| node.ended_sessions.first().copied()).unwrap();
+    assert_eq!(aborted.2, Some(RepairError::PeerLost));
     world.down.clear();
-    world.run(Duration::from_secs(1));
-    let (_, rest) = progress(&world).expect("the session resumes");
-    assert!(rest < total - done + 4_096, "it resumes where it stopped: {rest}");
-    world.settle(MINUTE);
-    world.assert_equal();
+    world.run_for(Duration::from_secs(1));
+    let (_, remaining_slots) = progress(&world).expect("the session resumes");
+    assert!(remaining_slots < total - done + 4_096, "it resumes where it stopped: {remaining_slots}");
+    world.run_until_idle(MINUTE);
+    world.assert_replicas_equal();
     assert!(world.rows_sent() < 4_300, "transferred rows are not sent again: {}", world.rows_sent());
 }
 
 #[test]
 fn recently_verified_slots_are_skipped_after_a_restart() {
-    let mut world = two_equal_nodes(100);
-    world.run(Duration::from_secs(40));
+    let mut world = two_nodes_in_sync(100);
+    world.run_for(Duration::from_secs(40));
     let compared = world.stats().ranges_compared;
     assert!(compared > 0);
     [1, 2].into_iter().for_each(|id| world.restart(id));
-    world.run(Duration::from_secs(60));
+    world.run_for(Duration::from_secs(60));
     assert_eq!(world.stats().ranges_compared, compared, "the verified times survive a restart");
-    world.run(MINUTE * 10);
+    world.run_for(MINUTE * 10);
     assert!(world.stats().ranges_compared > compared, "the next periodic session runs");
 }
 
 #[test]
 fn times_count_as_verified_only_once_they_are_saved() {
-    let mut world = two_equal_nodes(10);
-    [1, 2].into_iter().for_each(|id| world.node(id).break_saving());
-    world.run(Duration::from_secs(40));
+    let mut world = two_nodes_in_sync(10);
+    [1, 2].into_iter().for_each(|id| world.node(id).fail_saves());
+    world.run_for(Duration::from_secs(40));
     assert!(world.stats().ranges_compared > 0);
     assert_eq!([1, 2].map(|id| world.verified(id, 0)), [Hlc::ZERO; 2]);
 }
 
 #[test]
 fn a_peer_restart_aborts_the_session() {
-    let mut world = two_equal_nodes(3_000);
+    let mut world = two_nodes_in_sync(3_000);
     repair_all(&mut world);
-    world.run(Duration::from_millis(4));
+    world.run_for(Duration::from_millis(4));
     // The broken links go unnoticed; only the process ID reveals the restart.
     let responder = responder(&world);
     world.restart(responder);
-    world.run(Duration::from_secs(1));
-    let lost = world
+    world.run_for(Duration::from_secs(1));
+    let is_peer_lost = world
         .nodes
         .values()
-        .flat_map(|node| &node.ended)
+        .flat_map(|node| &node.ended_sessions)
         .any(|(.., error)| *error == Some(RepairError::PeerLost));
-    assert!(lost);
+    assert!(is_peer_lost);
     repair_all(&mut world);
-    world.settle(MINUTE);
-    world.assert_equal();
+    world.run_until_idle(MINUTE);
+    world.assert_replicas_equal();
 }
 
 #[test]
@@ -367,29 +379,29 @@ fn replicas_converge_despite_message_loss() {
         world.put(&[1 + n % 3], &format!("key-{n}"), b"v", version(1_000 + n, 1));
     }
     repair_all(&mut world);
-    world.settle(MINUTE * 60);
+    world.run_until_idle(MINUTE * 60);
     world.should_drop = |_| false;
     for _ in 0..2 {
         repair_all(&mut world);
-        world.settle(MINUTE * 10);
+        world.run_until_idle(MINUTE * 10);
     }
-    world.assert_equal();
+    world.assert_replicas_equal();
 }
 
 #[test]
 fn marked_slots_are_repaired_promptly_and_their_marks_cleared() {
     let mut world = World::new(3, 3);
-    world.run(MINUTE);
-    let ended = |world: &World| world.nodes.values().map(|node| node.ended.len()).sum::<usize>();
+    world.run_for(MINUTE);
+    let ended = |world: &World| world.nodes.values().map(|node| node.ended_sessions.len()).sum::<usize>();
     let before = ended(&world);
     for node in [1, 2] {
         world.node(node).put("missed", b"v", version(1_030_000, 1));
         world.node(node).drop_hint("missed", version(1_030_000, 1));
     }
-    world.run(Duration::from_secs(20));
+    world.run_for(Duration::from_secs(20));
     assert!(!world.node(3).read("missed").is_absent(), "repaired well before the periodic session");
-    world.run(Duration::from_secs(20));
-    world.assert_equal();
+    world.run_for(Duration::from_secs(20));
+    world.assert_replicas_equal();
     assert!((1..=3).all(|id| world.node(id).store.marked_slots().unwrap().is_empty()));
     assert!(ended(&world) - before <= 6, "no further sessions run");
 }
@@ -397,28 +409,28 @@ fn marked_slots_are_repaired_promptly_and_their_marks_cleared() {
 #[test]
 fn marks_wait_until_all_replicas_are_up() {
     let mut world = World::new(3, 3);
-    world.run(MINUTE);
+    world.run_for(MINUTE);
     world.down = vec![NodeId(3)];
-    let before: usize = world.nodes.values().map(|node| node.ended.len()).sum();
+    let before: usize = world.nodes.values().map(|node| node.ended_sessions.len()).sum();
     for n in 0..50u64 {
         for node in [1, 2] {
             world.node(node).put("missed", b"v", version(1_060_000 + n, 1));
             world.node(node).drop_hint("missed", version(1_060_000 + n, 1));
         }
-        world.run(Duration::from_secs(5));
+        world.run_for(Duration::from_secs(5));
     }
-    let ended: usize = world.nodes.values().map(|node| node.ended.len()).sum();
+    let ended: usize = world.nodes.values().map(|node| node.ended_sessions.len()).sum();
     assert_eq!(ended, before, "marks start no session while a replica is down");
     world.down.clear();
-    world.run(Duration::from_secs(30));
-    world.assert_equal();
+    world.run_for(Duration::from_secs(30));
+    world.assert_replicas_equal();
     assert!((1..=3).all(|id| world.node(id).store.marked_slots().unwrap().is_empty()));
 }
 
 #[test]
 fn orphaned_rows_are_handed_off_to_their_replicas_and_then_deleted() {
     let mut world = World::new(6, 3);
-    world.run(MINUTE);
+    world.run_for(MINUTE);
     let (mut orphaned, mut with_counters) = (Vec::new(), 0);
     for n in 0..400 {
         let key = format!("key-{n}");
@@ -428,14 +440,14 @@ fn orphaned_rows_are_handed_off_to_their_replicas_and_then_deleted() {
         world.node(1).put(&key, b"v", version(1_060_000, 1));
         if n % 10 == 0 {
             // Node 1's own actor.
-            world.node(1).add(&key, 1_000, version(1_060_000, 1), 1, version(1_060_001, 1));
+            world.node(1).put_counter(&key, 1_000, version(1_060_000, 1), 1, version(1_060_001, 1));
             with_counters += 1;
         }
         world.node(1).drop_hint(&key, version(1_060_000, 1));
         orphaned.push(key);
     }
     assert!(orphaned.len() > 100 && with_counters > 5);
-    world.run(MINUTE);
+    world.run_for(MINUTE);
     for key in &orphaned {
         for replica in world.replicas(key) {
             assert!(!world.node(replica).read(key).is_absent(), "{key} on {replica}");
@@ -443,13 +455,13 @@ fn orphaned_rows_are_handed_off_to_their_replicas_and_then_deleted() {
     }
     assert_eq!(world.node(1).deleted_records, orphaned.len() - with_counters);
     assert!((1..=6).all(|id| world.node(id).store.marked_slots().unwrap().is_empty()));
-    world.assert_equal();
+    world.assert_replicas_equal();
 }
 
 #[test]
-fn a_fallback_keeps_its_own_sibling_cell_after_handing_it_over() {
+fn a_fallback_keeps_its_own_sibling_cell_after_the_handoff() {
     let mut world = World::new(6, 3);
-    world.run(MINUTE);
+    world.run_for(MINUTE);
     let name = (0..400).map(|n| format!("key-{n}")).find(|key| !world.replicas(key).contains(&1)).unwrap();
     // Node 1's own actor.
     let (actor, version) = (1_000, version(1_060_000, 1));
@@ -459,7 +471,7 @@ fn a_fallback_keeps_its_own_sibling_cell_after_handing_it_over() {
     let (key, body) = (KeyRef::new(0, name.as_bytes()), Body::Siblings { base: Version::ZERO, set: &set });
     world.node(1).put_row(&Row { key, cell: Cell::Siblings { actor }, version, expiry: None, body });
     world.node(1).drop_hint(&name, version);
-    world.run(MINUTE);
+    world.run_for(MINUTE);
     for node in world.replicas(&name).into_iter().chain([1]) {
         assert!(world.node(node).read(&name).has_siblings(), "node {node}");
     }
@@ -468,7 +480,7 @@ fn a_fallback_keeps_its_own_sibling_cell_after_handing_it_over() {
 #[test]
 fn orphan_handoff_does_not_wait_for_an_expired_member() {
     let mut world = World::new(6, 3);
-    world.run(MINUTE);
+    world.run_for(MINUTE);
     let names = (0..400).map(|n| format!("key-{n}"));
     let is_replicated_by_node_two =
         |key: &String| !world.replicas(key).contains(&1) && world.replicas(key).contains(&2);
@@ -479,10 +491,10 @@ fn orphan_handoff_does_not_wait_for_an_expired_member() {
         world.node(1).drop_hint(key, version(1_060_000, 1));
     }
     world.down.push(NodeId(2));
-    world.run(10 * MINUTE);
+    world.run_for(10 * MINUTE);
     assert!(!world.node(1).store.marked_slots().unwrap().is_empty(), "the marks stay while node 2 is down");
     world.node(1).core.set_expired_members([NodeId(2)].into());
-    world.run(2 * MINUTE);
+    world.run_for(2 * MINUTE);
     assert!(world.node(1).store.marked_slots().unwrap().is_empty());
     assert_eq!(world.node(1).deleted_records, orphaned.len());
     for key in &orphaned {
@@ -500,40 +512,40 @@ fn a_non_replica_is_rejected_and_a_ring_change_aborts_sessions() {
         world.put(&replicas[..1], &key, b"v", version(1_000, 1));
     }
     // One node's ring makes it a replica of every slot.
-    let grown = ring(4, 4);
-    world.set_ring(1, &grown);
+    let larger_ring = ring(4, 4);
+    world.set_ring(1, &larger_ring);
     repair_all(&mut world);
-    world.run(MINUTE);
+    world.run_for(MINUTE);
     let is_rejected = world
         .node(1)
-        .ended
+        .ended_sessions
         .iter()
         .any(|(.., error)| *error == Some(RepairError::Rejected(super::RepairRejection::NotReplica)));
-    assert!(is_rejected, "{:?}", world.node(1).ended);
+    assert!(is_rejected, "{:?}", world.node(1).ended_sessions);
     let stored = (0..2_000).filter(|n| !world.node(1).read(&format!("key-{n}")).is_absent()).count();
-    let own = (0..2_000).filter(|n| world.replicas(&format!("key-{n}")).contains(&1)).count();
-    assert!(stored <= own, "{stored}");
+    let owned = (0..2_000).filter(|n| world.replicas(&format!("key-{n}")).contains(&1)).count();
+    assert!(stored <= owned, "{stored}");
     let original = Arc::clone(&world.ring);
     world.set_ring(1, &original);
     repair_all(&mut world);
-    world.settle(MINUTE * 10);
-    world.assert_equal();
+    world.run_until_idle(MINUTE * 10);
+    world.assert_replicas_equal();
 }
 
 #[test]
 fn without_an_interval_only_requested_slots_are_repaired() {
-    let mut world = two_equal_nodes(100);
+    let mut world = two_nodes_in_sync(100);
     let now = world.now;
     [1, 2].into_iter().for_each(|id| world.node(id).core.set_limits(now, Duration::ZERO, 1_000));
-    world.run(MINUTE * 60);
-    assert_eq!(world.messages, 0);
-    let mut one = SlotSet::default();
-    one.insert(77);
+    world.run_for(MINUTE * 60);
+    assert_eq!(world.messages_sent, 0);
+    let mut single_slot = SlotSet::default();
+    single_slot.insert(77);
     // The responder asks the initiator to start the session.
     let responder = responder(&world);
-    assert_eq!(world.node(responder).core.request(&one), 1);
-    world.settle(MINUTE);
-    world.run(Duration::from_secs(20));
+    assert_eq!(world.node(responder).core.request(&single_slot), 1);
+    world.run_until_idle(MINUTE);
+    world.run_for(Duration::from_secs(20));
     assert!(world.verified(responder, 77) > Hlc::ZERO);
     assert_eq!(world.verified(responder, 78), Hlc::ZERO);
 }

@@ -10,7 +10,7 @@ use super::world::{World, scramble, version};
 use crate::node::NodeId;
 
 /// Message loss patterns, by message number.
-const LOSSES: [fn(u64) -> bool; 5] =
+const LOSS_PATTERNS: [fn(u64) -> bool; 5] =
     [|_| false, |n| scramble(n) % 53 == 2, |n| scramble(n) % 91 == 1, |n| n < 4, |n| scramble(n) % 67 == 5];
 
 /// A write: the nodes (bits 0 and 1), the key, the operation (0 delete, 1 set, 2 and up increment), and the
@@ -28,7 +28,7 @@ fn write(world: &mut World, (nodes, key, kind, clock): Write) {
             actor => {
                 // An increment is always newer than the register that it is based on.
                 let stamp = version(clock + 6, u64::from(actor));
-                world.node(node).add(&key, u64::from(actor), base, 1, stamp);
+                world.node(node).put_counter(&key, u64::from(actor), base, 1, stamp);
             }
         }
     }
@@ -46,26 +46,26 @@ proptest! {
     #[test]
     fn both_sides_end_with_the_union(
         writes in prop::collection::vec((1u8..4, 0u8..60, 0u8..4, 0u64..50), 0..200),
-        later in prop::collection::vec((1u8..4, 0u8..60, 0u8..4, 50u64..90), 0..20),
-        losses in 0..LOSSES.len(),
+        later_writes in prop::collection::vec((1u8..4, 0u8..60, 0u8..4, 50u64..90), 0..20),
+        loss_pattern in 0..LOSS_PATTERNS.len(),
     ) {
         let mut world = World::new(2, 2);
-        world.should_drop = LOSSES[losses];
-        writes.iter().for_each(|&one| write(&mut world, one));
+        world.should_drop = LOSS_PATTERNS[loss_pattern];
+        writes.iter().for_each(|&operation| write(&mut world, operation));
         let keys: Vec<String> = (0..60u8).map(|key| format!("{{{}}}{key}", key % 3)).collect();
-        world.run(Duration::from_secs(12));
-        later.iter().for_each(|&one| write(&mut world, one));
+        world.run_for(Duration::from_secs(12));
+        later_writes.iter().for_each(|&operation| write(&mut world, operation));
         let read = |world: &World, node: u64, key: &str| -> Record {
             world.nodes[&NodeId(node)].store.read(KeyRef::new(0, key.as_bytes())).unwrap()
         };
         let unions: Vec<Record> =
             keys.iter().map(|key| read(&world, 1, key).merge(&read(&world, 2, key))).collect();
         request_repair(&mut world);
-        world.settle(Duration::from_secs(36_000));
+        world.run_until_idle(Duration::from_secs(36_000));
         world.should_drop = |_| false;
         request_repair(&mut world);
-        world.settle(Duration::from_secs(36_000));
-        world.assert_equal();
+        world.run_until_idle(Duration::from_secs(36_000));
+        world.assert_replicas_equal();
         for (key, union) in keys.iter().zip(&unions) {
             for node in [1, 2] {
                 prop_assert_eq!(read(&world, node, key).digest(), union.digest(), "{} on {}", key, node);

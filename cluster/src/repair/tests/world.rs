@@ -29,10 +29,10 @@ pub(super) struct Node {
     pub(super) core: Repair,
     pub(super) clock: HybridClock,
     /// Ended sessions that this node initiated.
-    pub(super) ended: Vec<(NodeId, TransferStats, Option<RepairError>)>,
+    pub(super) ended_sessions: Vec<(NodeId, TransferStats, Option<RepairError>)>,
     pub(super) deleted_records: usize,
     pub(super) saved: Option<Vec<u8>>,
-    is_saving_broken: bool,
+    should_fail_saves: bool,
 }
 
 enum Event {
@@ -47,10 +47,10 @@ pub(super) struct World {
     pub(super) ring: Arc<Ring>,
     pub(super) nodes: BTreeMap<NodeId, Node>,
     events: BTreeMap<(u64, u64), Event>,
-    count: u64,
+    sequence: u64,
     /// Total size and number of the messages sent.
-    pub(super) bytes: u64,
-    pub(super) messages: u64,
+    pub(super) bytes_sent: u64,
+    pub(super) messages_sent: u64,
     /// Nodes that are partitioned from the rest.
     pub(super) down: Vec<NodeId>,
     /// Selects the messages to drop, by message number.
@@ -59,9 +59,9 @@ pub(super) struct World {
     pub(super) before_work: Option<BeforeWork>,
 }
 
-pub(super) fn ring(nodes: u64, factor: usize) -> Arc<Ring> {
+pub(super) fn ring(nodes: u64, replication_factor: usize) -> Arc<Ring> {
     let member = |id| RingMember::new(NodeId(id), 16);
-    Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), factor))
+    Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), replication_factor))
 }
 
 pub(super) fn config(node: NodeId) -> RepairConfig {
@@ -78,8 +78,8 @@ pub(super) fn scramble(number: u64) -> u64 {
 }
 
 impl World {
-    pub(super) fn new(nodes: u64, factor: usize) -> World {
-        let ring = ring(nodes, factor);
+    pub(super) fn new(nodes: u64, replication_factor: usize) -> World {
+        let ring = ring(nodes, replication_factor);
         let node = |id: u64| {
             let id = NodeId(id);
             let core = Repair::new(config(id), Arc::clone(&ring), VerifiedTimes::default(), MonoMicros(0));
@@ -91,9 +91,9 @@ impl World {
             ring,
             nodes,
             events: BTreeMap::new(),
-            count: 0,
-            bytes: 0,
-            messages: 0,
+            sequence: 0,
+            bytes_sent: 0,
+            messages_sent: 0,
             down: Vec::new(),
             should_drop: |_| false,
             before_work: None,
@@ -139,15 +139,15 @@ impl World {
     }
 
     /// Advances the simulation by `duration`.
-    pub(super) fn run(&mut self, time: Duration) {
-        let end = self.now + time;
+    pub(super) fn run_for(&mut self, duration: Duration) {
+        let end = self.now + duration;
         let mut step_at = self.now;
         while self.now < end {
             let next = self.events.keys().next().map_or(u64::MAX, |&(at, _)| at);
             self.now = MonoMicros(next.min(step_at.0)).max(self.now);
             if self.now >= step_at {
                 self.step_all();
-                let waits = self.nodes.values().map(|node| node.core.wait());
+                let waits = self.nodes.values().map(|node| node.core.next_step_delay());
                 step_at = self.now + waits.min().unwrap_or_default();
             }
             while let Some(entry) = self.events.first_entry()
@@ -160,16 +160,16 @@ impl World {
     }
 
     /// Runs until no session is running or requested. Panics if that takes longer than `timeout`.
-    pub(super) fn settle(&mut self, timeout: Duration) {
+    pub(super) fn run_until_idle(&mut self, timeout: Duration) {
         let end = self.now + timeout;
-        self.run(Duration::from_millis(100));
+        self.run_for(Duration::from_millis(100));
         while self.is_busy() {
             assert!(
                 self.now < end,
                 "anti-entropy did not finish: {:?}",
                 self.nodes[&NodeId(1)].core.status(self.now)
             );
-            self.run(Duration::from_millis(100));
+            self.run_for(Duration::from_millis(100));
         }
     }
 
@@ -209,9 +209,9 @@ impl World {
                 if self.down.contains(&to) || self.down.contains(&from) {
                     return;
                 }
-                let theirs = self.nodes[&from].clock.now();
+                let sender_clock = self.nodes[&from].clock.now();
                 let node = self.nodes.get_mut(&to).unwrap();
-                node.clock.observe(theirs, wall).unwrap();
+                node.clock.observe(sender_clock, wall).unwrap();
                 let clock = node.clock.stamp(wall);
                 node.core.receive(now, clock, from, &bytes, &mut effects).unwrap();
                 self.perform(to, effects);
@@ -230,8 +230,8 @@ impl World {
     }
 
     fn schedule(&mut self, delay: u64, event: Event) {
-        self.count += 1;
-        self.events.insert((self.now.0 + delay, self.count), event);
+        self.sequence += 1;
+        self.events.insert((self.now.0 + delay, self.sequence), event);
     }
 
     fn perform(&mut self, id: NodeId, effects: Vec<RepairEffect>) {
@@ -239,9 +239,9 @@ impl World {
         for effect in effects {
             match effect {
                 RepairEffect::Send { to, bytes } => {
-                    self.bytes += bytes.len() as u64;
-                    self.messages += 1;
-                    if !(self.should_drop)(self.messages) {
+                    self.bytes_sent += bytes.len() as u64;
+                    self.messages_sent += 1;
+                    if !(self.should_drop)(self.messages_sent) {
                         self.schedule(LATENCY_US, Event::Message { from: id, to, bytes });
                     }
                 }
@@ -266,12 +266,12 @@ impl World {
                 }
                 RepairEffect::Save(bytes) => {
                     let node = self.nodes.get_mut(&id).unwrap();
-                    let is_saved = !node.is_saving_broken;
+                    let is_saved = !node.should_fail_saves;
                     node.saved = is_saved.then_some(bytes).or(node.saved.take());
                     node.core.on_saved(is_saved);
                 }
                 RepairEffect::SessionEnded { peer, stats, error } => {
-                    self.nodes.get_mut(&id).unwrap().ended.push((peer, stats, error));
+                    self.nodes.get_mut(&id).unwrap().ended_sessions.push((peer, stats, error));
                 }
             }
         }
@@ -280,7 +280,7 @@ impl World {
     /// The total transfer statistics of all ended sessions.
     pub(super) fn stats(&self) -> TransferStats {
         let mut total = TransferStats::default();
-        for (_, stats, _) in self.nodes.values().flat_map(|node| &node.ended) {
+        for (_, stats, _) in self.nodes.values().flat_map(|node| &node.ended_sessions) {
             total.rows_pulled += stats.rows_pulled;
             total.rows_pushed += stats.rows_pushed;
             total.keys_listed += stats.keys_listed;
@@ -294,7 +294,7 @@ impl World {
     }
 
     /// Asserts that the replicas of every slot have the same rows.
-    pub(super) fn assert_equal(&self) {
+    pub(super) fn assert_replicas_equal(&self) {
         for slot in 0..SLOTS {
             let range = PrefixRange::of_slot(slot);
             let mut states = self.ring.replicas(slot).iter().map(|id| {
@@ -323,15 +323,15 @@ impl Node {
             store: Store::in_memory(),
             core,
             clock: HybridClock::default(),
-            ended: Vec::new(),
+            ended_sessions: Vec::new(),
             deleted_records: 0,
             saved: None,
-            is_saving_broken: false,
+            should_fail_saves: false,
         }
     }
 
-    pub(super) fn break_saving(&mut self) {
-        self.is_saving_broken = true;
+    pub(super) fn fail_saves(&mut self) {
+        self.should_fail_saves = true;
     }
 
     pub(super) fn put(&self, key: &str, value: &[u8], version: Version) {
@@ -349,7 +349,7 @@ impl Node {
         self.put_row(&Row { key, cell: Cell::Register, version, expiry: None, body: Body::Tombstone });
     }
 
-    pub(super) fn add(&self, key: &str, actor: u64, base: Version, sum: i64, version: Version) {
+    pub(super) fn put_counter(&self, key: &str, actor: u64, base: Version, sum: i64, version: Version) {
         let key = KeyRef::new(0, key.as_bytes());
         let body = Body::Counter { base, sum };
         self.put_row(&Row { key, cell: Cell::Counter { actor }, version, expiry: None, body });
@@ -365,8 +365,8 @@ impl Node {
     ) {
         let mut patch = Patch::default();
         for member in members.map(u64::to_be_bytes) {
-            let place = ElementId::named(ElementKind::Set, &member);
-            if is_added { patch.put(place, &member, b"") } else { patch.delete(place) }
+            let element_id = ElementId::named(ElementKind::Set, &member);
+            if is_added { patch.put(element_id, &member, b"") } else { patch.delete(element_id) }
         }
         let key = KeyRef::new(0, key.as_bytes());
         let body = patch.into_bytes();
@@ -386,7 +386,7 @@ impl Node {
     /// Records a missed row for which there is no hint space, which marks the slot for repair.
     pub(super) fn drop_hint(&self, key: &str, version: Version) {
         let mut batch = self.store.batch();
-        batch.drop_hint(KeyRef::new(0, key.as_bytes()), version);
+        batch.record_dropped_hint(KeyRef::new(0, key.as_bytes()), version);
         self.store.commit(&mut batch).unwrap();
     }
 }

@@ -19,11 +19,11 @@ enum Step {
     /// VC.GET: a client reads and merges the records of `nodes`.
     Get { client: usize, nodes: u8 },
     /// VC.SET on `node`, which first reads from `read_from`. The row reaches the nodes in `reached`.
-    Put { client: usize, node: usize, read: u8, reached: u8, is_blind: bool },
+    Put { client: usize, node: usize, read_from: u8, reached: u8, omits_context: bool },
     /// Like `Put`, but for VC.DEL.
-    Delete { client: usize, node: usize, read: u8, reached: u8 },
+    Delete { client: usize, node: usize, read_from: u8, reached: u8 },
     /// A plain SET or DEL, with a timestamp `clock_lag` steps behind the clock of `node`.
-    Plain { node: usize, reached: u8, is_deletion: bool, behind: u64 },
+    Plain { node: usize, reached: u8, is_deletion: bool, clock_lag: u64 },
     /// One node merges the record of another.
     Sync { from: usize, to: usize },
     /// A node loses its disk and continues as a new actor.
@@ -35,12 +35,12 @@ fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => (client.clone(), mask.clone()).prop_map(|(client, nodes)| Step::Get { client, nodes }),
         6 => (client.clone(), node.clone(), mask.clone(), mask.clone(), any::<bool>()).prop_map(
-            |(client, node, read, reached, is_blind)| Step::Put { client, node, read, reached, is_blind }
+            |(client, node, read_from, reached, omits_context)| Step::Put { client, node, read_from, reached, omits_context }
         ),
         2 => (client, node.clone(), mask.clone(), mask.clone())
-            .prop_map(|(client, node, read, reached)| Step::Delete { client, node, read, reached }),
+            .prop_map(|(client, node, read_from, reached)| Step::Delete { client, node, read_from, reached }),
         1 => (node.clone(), mask, any::<bool>(), 0..60u64)
-            .prop_map(|(node, reached, is_deletion, behind)| Step::Plain { node, reached, is_deletion, behind }),
+            .prop_map(|(node, reached, is_deletion, clock_lag)| Step::Plain { node, reached, is_deletion, clock_lag }),
         3 => (node.clone(), node.clone()).prop_map(|(from, to)| Step::Sync { from, to }),
         1 => node.prop_map(|node| Step::LoseDisk { node }),
     ]
@@ -61,26 +61,30 @@ struct History(BTreeMap<u64, ModelWrite>);
 
 impl History {
     fn base(&self) -> Version {
-        self.0.values().map(|fact| fact.base).max().unwrap_or_default()
+        self.0.values().map(|model_write| model_write.base).max().unwrap_or_default()
     }
 
     /// The causal maxima: the writes on the newest base that no known write on that base has replaced.
     fn maxima(&self) -> BTreeSet<u64> {
         let base = self.base();
-        let current = || self.0.iter().filter(|(_, fact)| fact.base == base);
-        let replaced: BTreeSet<u64> = current().flat_map(|(_, fact)| fact.replaced.iter().copied()).collect();
+        let current = || self.0.iter().filter(|(_, model_write)| model_write.base == base);
+        let replaced: BTreeSet<u64> =
+            current().flat_map(|(_, model_write)| model_write.replaced.iter().copied()).collect();
         current()
-            .filter(|(write, fact)| !fact.is_deletion && !replaced.contains(write))
-            .map(|(write, _)| *write)
+            .filter(|(write_id, model_write)| !model_write.is_deletion && !replaced.contains(write_id))
+            .map(|(write_id, _)| *write_id)
             .collect()
     }
 
-    fn known(&self) -> BTreeSet<u64> {
-        self.0.iter().flat_map(|(write, fact)| fact.replaced.iter().copied().chain([*write])).collect()
+    fn known_writes(&self) -> BTreeSet<u64> {
+        self.0
+            .iter()
+            .flat_map(|(write_id, model_write)| model_write.replaced.iter().copied().chain([*write_id]))
+            .collect()
     }
 
     fn join(&mut self, other: &History) {
-        self.0.extend(other.0.iter().map(|(write, fact)| (*write, fact.clone())));
+        self.0.extend(other.0.iter().map(|(write_id, model_write)| (*write_id, model_write.clone())));
     }
 }
 
@@ -95,7 +99,7 @@ struct Node {
 struct World {
     nodes: Vec<Node>,
     contexts: Vec<(CausalContext, BTreeSet<u64>)>,
-    next: u64,
+    next_write_id: u64,
 }
 
 fn key() -> KeyRef<'static> {
@@ -105,13 +109,17 @@ fn key() -> KeyRef<'static> {
 impl World {
     fn new() -> World {
         let node = |index| Node { actor: index as u64 + 1, ..Node::default() };
-        World { nodes: (0..NODES).map(node).collect(), contexts: vec![Default::default(); CLIENTS], next: 1 }
+        World {
+            nodes: (0..NODES).map(node).collect(),
+            contexts: vec![Default::default(); CLIENTS],
+            next_write_id: 1,
+        }
     }
 
     /// The merged record and the merged history of `nodes`.
     fn read(&self, nodes: u8) -> (Record, History) {
-        let read = self.nodes.iter().enumerate().filter(|(index, _)| nodes & 1 << index != 0);
-        read.fold(Default::default(), |(record, mut history), (_, node)| {
+        let selected = self.nodes.iter().enumerate().filter(|(index, _)| nodes & 1 << index != 0);
+        selected.fold(Default::default(), |(record, mut history), (_, node)| {
             history.join(&node.history);
             (record.merge(&node.record), history)
         })
@@ -122,33 +130,34 @@ impl World {
             Step::Get { client, nodes } => {
                 let (record, history) = self.read(nodes);
                 assert_agrees(&record, &history);
-                self.contexts[client] = (CausalContext::of(&record), history.known());
+                self.contexts[client] = (CausalContext::of(&record), history.known_writes());
             }
-            Step::Put { client, node, read, reached, is_blind } => {
+            Step::Put { client, node, read_from, reached, omits_context } => {
                 let (context, replaced) =
-                    if is_blind { Default::default() } else { self.contexts[client].clone() };
-                let value = self.next.to_string();
+                    if omits_context { Default::default() } else { self.contexts[client].clone() };
+                let value = self.next_write_id.to_string();
                 let mut bytes = Vec::new();
                 context.encode(&mut bytes);
                 let set = Rmw::SetSibling { context: &bytes, value: value.as_bytes(), expiry: None };
-                self.write(node, read, reached, &context, replaced, &set);
+                self.write(node, read_from, reached, &context, replaced, &set);
             }
-            Step::Delete { client, node, read, reached } => {
+            Step::Delete { client, node, read_from, reached } => {
                 let (context, replaced) = self.contexts[client].clone();
                 let mut bytes = Vec::new();
                 context.encode(&mut bytes);
                 let delete = Rmw::DeleteSiblings { context: &bytes };
-                self.write(node, read, reached, &context, replaced, &delete);
+                self.write(node, read_from, reached, &context, replaced, &delete);
             }
-            Step::Plain { node, reached, is_deletion, behind } => {
-                let hlc = self.clock(node, 0).saturating_sub(behind * 16).max(1);
-                let version = Version { hlc: Hlc(hlc), node: self.next };
-                let value = self.next.to_string();
+            Step::Plain { node, reached, is_deletion, clock_lag } => {
+                let hlc = self.clock(node, 0).saturating_sub(clock_lag * 16).max(1);
+                let version = Version { hlc: Hlc(hlc), node: self.next_write_id };
+                let value = self.next_write_id.to_string();
                 let row =
                     Record::from_register(version, None, Some(value.as_bytes()).filter(|_| !is_deletion));
-                let fact = ModelWrite { base: version, is_plain: true, is_deletion, ..ModelWrite::default() };
-                self.deliver(reached | 1 << node, &row, &History([(self.next, fact)].into()));
-                self.next += 1;
+                let model_write =
+                    ModelWrite { base: version, is_plain: true, is_deletion, ..ModelWrite::default() };
+                self.deliver(reached | 1 << node, &row, &History([(self.next_write_id, model_write)].into()));
+                self.next_write_id += 1;
             }
             Step::Sync { from, to } => {
                 let Node { record, history, .. } = self.nodes[from].clone();
@@ -164,19 +173,19 @@ impl World {
 
     /// The next timestamp of `node`, which is greater than `seen`. Each node's clock has a different skew.
     fn clock(&self, node: usize, seen: u64) -> u64 {
-        (Hlc::from_millis(NOW.0).0 + self.next * 16 + node as u64 * 50).max(seen + 1)
+        (Hlc::from_millis(NOW.0).0 + self.next_write_id * 16 + node as u64 * 50).max(seen + 1)
     }
 
     fn write(
         &mut self,
         node: usize,
-        read: u8,
+        read_from: u8,
         reached: u8,
         context: &CausalContext,
         replaced: BTreeSet<u64>,
         rmw: &Rmw<'_>,
     ) {
-        let (record, mut history) = self.read(read | 1 << node);
+        let (record, mut history) = self.read(read_from | 1 << node);
         let seen = newest_version_in_context(rmw, &record).unwrap().hlc.0;
         let hlc = self.clock(node, seen);
         let dot = Dot { event: hlc, actor: self.nodes[node].actor };
@@ -184,12 +193,12 @@ impl World {
         let base = history.base().max(context.base);
         let is_deletion = matches!(rmw, Rmw::DeleteSiblings { .. });
         // A row carries the actor's whole history, except for plain writes (those without a context).
-        history.0.retain(|_, fact| !fact.is_plain);
-        history.0.insert(self.next, ModelWrite { base, replaced, is_plain: false, is_deletion });
-        self.next += 1;
+        history.0.retain(|_, model_write| !model_write.is_plain);
+        history.0.insert(self.next_write_id, ModelWrite { base, replaced, is_plain: false, is_deletion });
+        self.next_write_id += 1;
         let Some(row) = effect.row else { return };
         let version = Version { hlc: Hlc(hlc), node: node as u64 + 1 };
-        self.deliver(reached | 1 << node, &Record::from_row(&row.row(key(), version)), &history);
+        self.deliver(reached | 1 << node, &Record::from_row(&row.to_row(key(), version)), &history);
     }
 
     fn deliver(&mut self, nodes: u8, rows: &Record, history: &History) {
@@ -225,8 +234,8 @@ proptest! {
     fn reads_show_exactly_the_causal_maxima(steps in prop::collection::vec(any_step(), 1..60)) {
         let mut world = World::new();
         steps.into_iter().for_each(|step| world.step(step));
-        let (everything, known) = world.read(u8::MAX);
-        assert_agrees(&everything, &known);
+        let (everything, history) = world.read(u8::MAX);
+        assert_agrees(&everything, &history);
         for node in &world.nodes {
             let missing = everything.rows_missing_in(&node.record, key());
             let repaired = missing.fold(node.record.clone(), |record, row| record.merge(&Record::from_row(&row)));
@@ -253,7 +262,7 @@ impl SingleWriter {
         if let Some(row) = &effect.row {
             self.writes += 1;
             let version = Version { hlc: Hlc(event), node: 1 };
-            self.record = self.record.merge(&Record::from_row(&row.row(key(), version)));
+            self.record = self.record.merge(&Record::from_row(&row.to_row(key(), version)));
         }
         effect
     }
@@ -308,13 +317,13 @@ fn an_rmw_without_a_context_reads_the_newest_sibling_and_replaces_all() {
     let effect = key.run(&Rmw::Add { delta: 2 }, 1);
     assert_eq!(effect.reply, RmwReply::Integer(42));
     assert_eq!(key.values(), [b"42"]);
-    assert!(key.record.is_plain());
+    assert!(key.record.is_register_only());
     key.put(b"", b"7");
     assert_eq!(key.run(&Rmw::Append { value: b"x", bytes_max: 100 }, 1).reply, RmwReply::Integer(2));
     assert_eq!(key.values(), [b"7x"]);
     key.put(b"", b"8");
     assert_eq!(key.run(&Rmw::GetDelete, 1).reply, RmwReply::Bytes(b"8".to_vec()));
-    assert!(key.values().is_empty() && key.record.is_plain());
+    assert!(key.values().is_empty() && key.record.is_register_only());
 }
 
 #[test]
@@ -410,7 +419,7 @@ fn a_key_that_many_actors_have_written_moves_to_a_new_base_and_loses_nothing() {
 }
 
 /// The metadata overhead in bytes: of the newest row, of the record, and of the token.
-fn metadata(key: &SingleWriter) -> [usize; 3] {
+fn metadata_bytes(key: &SingleWriter) -> [usize; 3] {
     let values: usize = key.values().iter().map(Vec::len).sum();
     let cell = key.record.sibling_cells().max_by_key(|cell| cell.version).unwrap();
     let value_bytes: usize =
@@ -430,14 +439,18 @@ fn metadata_at_1_5_and_20_actors_is_what_the_documentation_says() {
         (20, [344, 380, 467], [420, 456, 467]),
     ] {
         let value = [b'x'; 64];
-        let [mut one, mut all] = [SingleWriter::default(), SingleWriter::default()];
+        let [mut merged_key, mut concurrent_key] = [SingleWriter::default(), SingleWriter::default()];
         for actor in 1..=actors {
-            let context = one.context();
-            one.run(&Rmw::SetSibling { context: &context, value: &value, expiry: None }, actor);
-            all.run(&Rmw::SetSibling { context: b"", value: &value, expiry: None }, actor);
+            let context = merged_key.context();
+            merged_key.run(&Rmw::SetSibling { context: &context, value: &value, expiry: None }, actor);
+            concurrent_key.run(&Rmw::SetSibling { context: b"", value: &value, expiry: None }, actor);
         }
-        assert_eq!((metadata(&one), one.values().len()), (merged, 1), "{actors} actors");
+        assert_eq!((metadata_bytes(&merged_key), merged_key.values().len()), (merged, 1), "{actors} actors");
         let count = usize::try_from(actors).unwrap();
-        assert_eq!((metadata(&all), all.values().len()), (concurrent, count), "{actors} actors");
+        assert_eq!(
+            (metadata_bytes(&concurrent_key), concurrent_key.values().len()),
+            (concurrent, count),
+            "{actors} actors"
+        );
     }
 }

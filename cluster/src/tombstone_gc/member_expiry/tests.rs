@@ -6,15 +6,15 @@ use crate::ring::RingMember;
 const GRACE: Duration = Duration::from_secs(3_600);
 const STEP: Duration = Duration::from_secs(10);
 
-fn ring(nodes: u64, factor: usize) -> Ring {
+fn ring(nodes: u64, replication_factor: usize) -> Ring {
     let member = |id| RingMember::new(NodeId(id), 8);
-    Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), factor)
+    Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), replication_factor)
 }
 
 /// A cluster with instantaneous gossip.
 struct World {
     ring: Ring,
-    at: MonoMicros,
+    now: MonoMicros,
     nodes: BTreeMap<NodeId, DowntimeTracker>,
     saved: BTreeMap<NodeId, Vec<u8>>,
     down: BTreeSet<NodeId>,
@@ -25,19 +25,19 @@ struct World {
 }
 
 impl World {
-    fn new(nodes: u64, factor: usize) -> World {
-        let ring = ring(nodes, factor);
-        let at = MonoMicros(0);
+    fn new(nodes: u64, replication_factor: usize) -> World {
+        let ring = ring(nodes, replication_factor);
+        let now = MonoMicros(0);
         let ids: Vec<NodeId> = ring.members().to_vec();
         World {
-            nodes: ids.iter().map(|&id| (id, DowntimeTracker::new(id, None, at).unwrap())).collect(),
+            nodes: ids.iter().map(|&id| (id, DowntimeTracker::new(id, None, now).unwrap())).collect(),
             incarnations: ids.iter().map(|&id| (id, 1)).collect(),
             saved: BTreeMap::new(),
             down: BTreeSet::new(),
             empty: BTreeSet::new(),
             expired_members: BTreeSet::new(),
             ring,
-            at,
+            now,
         }
     }
 
@@ -46,16 +46,16 @@ impl World {
         let observed = |id: NodeId| ObservedMember {
             is_up: !self.down.contains(&id),
             incarnation: self.incarnations[&id],
-            is_complete: !self.empty.contains(&id),
+            has_complete_data: !self.empty.contains(&id),
             votes: self.nodes[&id].votes().to_vec(),
         };
         others.map(|id| (id, observed(id))).collect()
     }
 
     /// Advances by `duration`, in steps of `STEP`.
-    fn run(&mut self, time: Duration) {
-        for _ in 0..time.as_secs() / STEP.as_secs() {
-            self.at = self.at + STEP;
+    fn run_for(&mut self, duration: Duration) {
+        for _ in 0..duration.as_secs() / STEP.as_secs() {
+            self.now = self.now + STEP;
             for id in self.ring.members().to_vec() {
                 if self.down.contains(&id) {
                     continue;
@@ -64,7 +64,7 @@ impl World {
                 let is_complete = !self.empty.contains(&id);
                 let node = self.nodes.get_mut(&id).unwrap();
                 for effect in
-                    node.step(self.at, GRACE, &self.ring, &observed, &self.expired_members, is_complete)
+                    node.step(self.now, GRACE, &self.ring, &observed, &self.expired_members, is_complete)
                 {
                     match effect {
                         MemberExpiryEffect::Save(bytes) => drop(self.saved.insert(id, bytes)),
@@ -84,7 +84,7 @@ impl World {
         let id = NodeId(id);
         self.down.remove(&id);
         *self.incarnations.get_mut(&id).unwrap() += 1;
-        let tracker = DowntimeTracker::new(id, self.saved.get(&id).map(Vec::as_slice), self.at).unwrap();
+        let tracker = DowntimeTracker::new(id, self.saved.get(&id).map(Vec::as_slice), self.now).unwrap();
         self.nodes.insert(id, tracker);
     }
 
@@ -97,10 +97,10 @@ impl World {
 fn a_member_expires_once_all_others_have_seen_it_down_for_the_grace_period() {
     let mut world = World::new(3, 3);
     world.stop(3);
-    world.run(GRACE - STEP);
+    world.run_for(GRACE - STEP);
     assert!(world.expired_members().is_empty());
     assert_eq!(world.nodes[&NodeId(1)].downtime(NodeId(3)), Some(GRACE - STEP));
-    world.run(3 * STEP);
+    world.run_for(3 * STEP);
     assert_eq!(world.expired_members(), [3]);
 }
 
@@ -108,40 +108,40 @@ fn a_member_expires_once_all_others_have_seen_it_down_for_the_grace_period() {
 fn downtime_resets_when_a_member_is_seen_up() {
     let mut world = World::new(3, 3);
     world.stop(3);
-    world.run(GRACE - 2 * STEP);
+    world.run_for(GRACE - 2 * STEP);
     world.start(3);
-    world.run(STEP);
+    world.run_for(STEP);
     world.stop(3);
-    world.run(GRACE - STEP);
+    world.run_for(GRACE - STEP);
     assert!(world.expired_members().is_empty());
-    world.run(3 * STEP);
+    world.run_for(3 * STEP);
     assert_eq!(world.expired_members(), [3]);
 }
 
 #[test]
-fn an_observer_loses_little_downtime_in_a_restart() {
+fn a_restarted_observer_keeps_most_of_the_recorded_downtime() {
     let mut world = World::new(3, 3);
     world.stop(3);
-    world.run(GRACE / 2);
+    world.run_for(GRACE / 2);
     world.stop(1);
     world.start(1);
     let restored = world.nodes[&NodeId(1)].downtime(NodeId(3)).unwrap();
     assert!(restored > GRACE / 2 - GRACE / 60, "{restored:?}");
-    world.run(GRACE / 2 + GRACE / 30);
+    world.run_for(GRACE / 2 + GRACE / 30);
     assert_eq!(world.expired_members(), [3]);
 }
 
 #[test]
 fn a_full_cluster_shutdown_does_not_count_as_downtime() {
     let mut world = World::new(3, 3);
-    world.run(STEP * 3);
+    world.run_for(STEP * 3);
     (1..=3).for_each(|id| world.stop(id));
-    world.at = world.at + 100 * GRACE;
+    world.now = world.now + 100 * GRACE;
     (1..=2).for_each(|id| world.start(id));
-    world.run(GRACE / 2);
+    world.run_for(GRACE / 2);
     assert!(world.expired_members().is_empty(), "the third node may just be slower to start");
     world.start(3);
-    world.run(2 * GRACE);
+    world.run_for(2 * GRACE);
     assert!(world.expired_members().is_empty());
 }
 
@@ -149,9 +149,9 @@ fn a_full_cluster_shutdown_does_not_count_as_downtime() {
 fn time_in_which_the_observer_was_frozen_does_not_count() {
     let mut world = World::new(3, 3);
     world.stop(3);
-    world.run(STEP * 2);
-    world.at = world.at + 5 * GRACE;
-    world.run(STEP * 2);
+    world.run_for(STEP * 2);
+    world.now = world.now + 5 * GRACE;
+    world.run_for(STEP * 2);
     assert!(world.expired_members().is_empty());
 }
 
@@ -160,7 +160,7 @@ fn no_member_expires_without_a_majority() {
     for (nodes, down) in [(5, vec![1, 2, 3]), (4, vec![1, 2]), (2, vec![1])] {
         let mut world = World::new(nodes, 3);
         down.into_iter().for_each(|id| world.stop(id));
-        world.run(3 * GRACE);
+        world.run_for(3 * GRACE);
         assert!(world.expired_members().is_empty(), "{nodes} nodes");
     }
 }
@@ -169,14 +169,14 @@ fn no_member_expires_without_a_majority() {
 fn no_member_expires_while_another_is_also_down() {
     let mut world = World::new(5, 3);
     world.stop(4);
-    world.run(GRACE / 2);
+    world.run_for(GRACE / 2);
     world.stop(5);
-    world.run(3 * GRACE);
+    world.run_for(3 * GRACE);
     assert!(world.expired_members().is_empty(), "they share slots, which must not lose two replicas");
     world.start(5);
-    world.run(STEP);
+    world.run_for(STEP);
     assert!(world.expired_members().is_empty(), "node 5 must observe the full downtime itself");
-    world.run(2 * GRACE);
+    world.run_for(2 * GRACE);
     assert_eq!(world.expired_members(), [4]);
 }
 
@@ -184,17 +184,17 @@ fn no_member_expires_while_another_is_also_down() {
 fn a_second_replica_expires_only_after_the_first_is_repaired() {
     let mut world = World::new(4, 3);
     world.stop(4);
-    world.run(GRACE + 2 * STEP);
+    world.run_for(GRACE + 2 * STEP);
     assert_eq!(world.expired_members(), [4]);
     // Node 4 returns empty, and another node goes down before node 4 is repaired.
     world.start(4);
     world.expired_members.clear();
     world.empty.insert(NodeId(4));
     world.stop(1);
-    world.run(3 * GRACE);
+    world.run_for(3 * GRACE);
     assert!(world.expired_members().is_empty());
     world.empty.clear();
-    world.run(STEP);
+    world.run_for(STEP);
     assert_eq!(world.expired_members(), [1]);
 }
 
@@ -202,10 +202,10 @@ fn a_second_replica_expires_only_after_the_first_is_repaired() {
 fn an_expired_replica_blocks_the_expiry_of_the_other_replicas() {
     let mut world = World::new(5, 3);
     world.stop(4);
-    world.run(GRACE + 2 * STEP);
+    world.run_for(GRACE + 2 * STEP);
     assert_eq!(world.expired_members(), [4]);
     world.stop(5);
-    world.run(3 * GRACE);
+    world.run_for(3 * GRACE);
     assert_eq!(world.expired_members(), [4], "all five share slots");
 }
 
@@ -213,7 +213,7 @@ fn an_expired_replica_blocks_the_expiry_of_the_other_replicas() {
 fn the_only_replica_of_a_slot_never_expires() {
     let mut world = World::new(3, 1);
     world.stop(3);
-    world.run(3 * GRACE);
+    world.run_for(3 * GRACE);
     assert!(world.expired_members().is_empty());
 }
 
@@ -221,16 +221,16 @@ fn the_only_replica_of_a_slot_never_expires() {
 fn downtimes_round_trip_and_malformed_records_are_rejected() {
     let mut world = World::new(3, 3);
     world.stop(3);
-    world.run(GRACE / 2);
+    world.run_for(GRACE / 2);
     let bytes = world.saved[&NodeId(1)].clone();
-    let read = DowntimeTracker::new(NodeId(1), Some(&bytes), MonoMicros(0)).unwrap();
-    assert!(read.downtime(NodeId(3)) > Some(GRACE / 3));
+    let restored = DowntimeTracker::new(NodeId(1), Some(&bytes), MonoMicros(0)).unwrap();
+    assert!(restored.downtime(NodeId(3)) > Some(GRACE / 3));
     for cut in 0..bytes.len() {
         assert!(DowntimeTracker::new(NodeId(1), Some(&bytes[..cut]), MonoMicros(0)).is_err());
     }
     assert!(DowntimeTracker::new(NodeId(1), Some(&[9, 0, 0]), MonoMicros(0)).is_err());
     // Once the member is up again, it is removed from the persisted record.
     world.start(3);
-    world.run(STEP);
+    world.run_for(STEP);
     assert_eq!(world.saved[&NodeId(1)], [VERSION, 0, 0]);
 }

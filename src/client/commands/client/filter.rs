@@ -129,15 +129,15 @@ impl KillFilter {
 
     /// Whether `entry` matches the filter. `own_id` is the ID of the connection that sent the command.
     pub fn includes(&self, entry: &ClientEntry, own_id: u64) -> bool {
-        let is = |wanted: &Option<Vec<u8>>, address: std::net::SocketAddr| {
+        let matches_address = |wanted: &Option<Vec<u8>>, address: std::net::SocketAddr| {
             wanted.as_ref().is_none_or(|wanted| address.to_string().as_bytes() == wanted.as_slice())
         };
         !(self.skip_me && entry.id == own_id)
             && self.id.is_none_or(|id| u64::try_from(id) == Ok(entry.id))
             && self.kind.is_none_or(|kind| kind == ClientKind::of(entry))
             && self.user.as_ref().is_none_or(|user| *user == entry.settings.lock().user.name)
-            && is(&self.address, entry.address)
-            && is(&self.local_address, entry.local_address)
+            && matches_address(&self.address, entry.address)
+            && matches_address(&self.local_address, entry.local_address)
     }
 }
 
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_has_its_old_and_its_new_name() {
+    fn client_types_are_case_insensitive_and_slave_means_replica() {
         assert_eq!(ClientKind::parse(b"Normal"), Ok(ClientKind::Normal));
         assert_eq!(
             (ClientKind::parse(b"slave"), ClientKind::parse(b"REPLICA")),

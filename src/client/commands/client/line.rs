@@ -11,7 +11,7 @@ use crate::client::registry::{BufferSizes, ClientEntry};
 use crate::client::settings::SessionSettings;
 
 /// The line of `entry`, whose last command is `command`.
-pub fn of(entry: &ClientEntry, settings: &SessionSettings, command: &str, now: MonoMicros) -> Vec<u8> {
+pub fn render(entry: &ClientEntry, settings: &SessionSettings, command: &str, now: MonoMicros) -> Vec<u8> {
     let mut line = Vec::new();
     write(&mut line, entry, settings, command, now);
     line
@@ -32,12 +32,12 @@ pub fn write(
         Resp::Two => 2,
         Resp::Three => 3,
     };
-    let redirection = tracking::redirection(settings);
+    let redirection = tracking::redirect_id(settings);
     let ByKind { channels, patterns, shards } = settings.subscriptions;
     let multi = settings.multi.map_or("-1".into(), |multi| multi.count.to_string());
     let BufferSizes { input_bytes, input_free_bytes, output_bytes, unsent_bytes, total_bytes } =
         *entry.buffers.lock();
-    let queued = settings.multi.map_or(0, |multi| multi.bytes);
+    let queued_bytes = settings.multi.map_or(0, |multi| multi.bytes);
     let events = if unsent_bytes > 0 { "rw" } else { "r" };
     // Writing to a vector cannot fail; one expression keeps the order of the fields visible.
     let _infallible = write!(out, "id={id} addr={address} laddr={local_address} fd={descriptor} name=")
@@ -47,8 +47,10 @@ pub fn write(
         })
         .and_then(|()| write!(out, " sub={channels} psub={patterns} ssub={shards} multi={multi}"))
         .and_then(|()| write!(out, " qbuf={input_bytes} qbuf-free={input_free_bytes} argv-mem=0"))
-        .and_then(|()| write!(out, " multi-mem={queued} rbs={output_bytes} rbp=0 obl=0 oll=0"))
-        .and_then(|()| write!(out, " omem={unsent_bytes} tot-mem={} events={events}", total_bytes + queued))
+        .and_then(|()| write!(out, " multi-mem={queued_bytes} rbs={output_bytes} rbp=0 obl=0 oll=0"))
+        .and_then(|()| {
+            write!(out, " omem={unsent_bytes} tot-mem={} events={events}", total_bytes + queued_bytes)
+        })
         .and_then(|()| write!(out, " cmd={command} user="))
         .and_then(|()| out.write_all(&settings.user.name))
         .and_then(|()| write!(out, " redir={redirection} resp={resp} lib-name="))
@@ -62,7 +64,7 @@ pub fn write(
 /// disconnected, `N` none of these.
 fn flags(settings: &SessionSettings, entry: &ClientEntry) -> String {
     let letters = [
-        (settings.monitor.is_some(), 'O'),
+        (settings.monitor_id.is_some(), 'O'),
         (settings.is_subscriber(), 'P'),
         (settings.multi.is_some(), 'x'),
         (entry.is_blocked(), 'b'),
@@ -91,14 +93,14 @@ mod tests {
     #[test]
     fn a_line_has_the_fields_of_redis_7_2() {
         let clients = ClientRegistry::default();
-        let mut own = settings();
-        own.library_name = b"redis-py".to_vec();
-        own.no_touch = true;
-        own.subscriptions = ByKind { channels: 1, patterns: 2, shards: 3 };
-        let entry = connect(&clients, own.clone(), 5000);
+        let mut client_settings = settings();
+        client_settings.library_name = b"redis-py".to_vec();
+        client_settings.no_touch = true;
+        client_settings.subscriptions = ByKind { channels: 1, patterns: 2, shards: 3 };
+        let entry = connect(&clients, client_settings.clone(), 5000);
         entry.mark_active(MonoMicros(4_500_000));
         let mut line = Vec::new();
-        write(&mut line, &entry, &own, "client|list", MonoMicros(6_000_000));
+        write(&mut line, &entry, &client_settings, "client|list", MonoMicros(6_000_000));
         assert_eq!(
             String::from_utf8(line).unwrap(),
             "id=7 addr=10.0.0.1:5000 laddr=10.0.0.2:6379 fd=8 name= age=5 idle=1 flags=PT db=0 sub=1 psub=2 ssub=3 \

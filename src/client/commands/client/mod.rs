@@ -85,9 +85,9 @@ pub fn info(cx: &ImmediateContext<'_>) -> Reply {
 
 /// `CLIENT LIST [TYPE type] [ID id …]`.
 pub fn list(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
-    let wanted = filter::ListFilter::parse(args)?;
+    let list_filter = filter::ListFilter::parse(args)?;
     let mut text = Vec::new();
-    for entry in cx.shared.clients.all().iter().filter(|entry| wanted.includes(entry)) {
+    for entry in cx.shared.clients.all().iter().filter(|entry| list_filter.includes(entry)) {
         if entry.id == cx.settings.id {
             line::write(&mut text, entry, cx.settings, "client|list", cx.now.mono);
         } else {
@@ -107,12 +107,12 @@ pub fn kill(
     (clients, users): (&ClientRegistry, &Users),
     args: Args<'_>,
 ) -> CommandResult {
-    let (filter, own) = (KillFilter::parse(args)?, settings.id);
+    let (filter, own_id) = (KillFilter::parse(args)?, settings.id);
     if let Some(name) = filter.user.as_ref().filter(|name| users.get(name).is_none()) {
         return Err(text_error(format!("ERR No such user '{}'", printable(name))));
     }
     let mut killed = 0;
-    for entry in clients.all().iter().filter(|entry| filter.includes(entry, own)) {
+    for entry in clients.all().iter().filter(|entry| filter.includes(entry, own_id)) {
         close_connection(settings, entry);
         killed += 1;
     }
@@ -163,19 +163,19 @@ mod tests {
     use gyre_protocol::OwnedArgs;
 
     use super::*;
-    use crate::client::commands::fixtures::{args, connect, settings, text};
+    use crate::client::commands::fixtures::{args, connect, error_text, settings};
 
     /// A registry with connections 1 to `count`, from 10.0.0.1:1, 10.0.0.1:2, and so on.
-    fn connected(count: u16) -> ClientRegistry {
+    fn registry_with(count: u16) -> ClientRegistry {
         let clients = ClientRegistry::default();
         for port in 1..=count {
-            let own = SessionSettings { id: clients.next_id(), ..settings() };
-            connect(&clients, own, port);
+            let client_settings = SessionSettings { id: clients.next_id(), ..settings() };
+            connect(&clients, client_settings, port);
         }
         clients
     }
 
-    fn killed(clients: &ClientRegistry) -> Vec<u64> {
+    fn killed_ids(clients: &ClientRegistry) -> Vec<u64> {
         clients.all().iter().filter(|entry| entry.is_killed()).map(|entry| entry.id).collect()
     }
 
@@ -203,50 +203,57 @@ mod tests {
         );
         let spaced: OwnedArgs = ["CLIENT", "SETINFO", "lib-ver", "a b"].into_iter().collect();
         assert_eq!(
-            text(setinfo(&mut settings, spaced.args())),
+            error_text(setinfo(&mut settings, spaced.args())),
             "ERR lib-ver cannot contain spaces, newlines or special characters."
         );
         assert_eq!(
-            text(setinfo(&mut settings, args("CLIENT SETINFO foo x").args())),
+            error_text(setinfo(&mut settings, args("CLIENT SETINFO foo x").args())),
             "ERR Unrecognized option 'foo'"
         );
     }
 
     #[test]
     fn the_old_form_of_kill_takes_an_address_and_can_close_the_caller() {
-        let clients = connected(3);
-        let mut own = SessionSettings { id: 2, ..settings() };
+        let clients = registry_with(3);
+        let mut client_settings = SessionSettings { id: 2, ..settings() };
         assert_eq!(
-            kill(&mut own, (&clients, &Users::default()), args("CLIENT KILL 10.0.0.1:1").args()),
+            kill(&mut client_settings, (&clients, &Users::default()), args("CLIENT KILL 10.0.0.1:1").args()),
             Ok(Reply::Ok)
         );
         assert_eq!(
-            kill(&mut own, (&clients, &Users::default()), args("CLIENT KILL 10.0.0.1:2").args()),
+            kill(&mut client_settings, (&clients, &Users::default()), args("CLIENT KILL 10.0.0.1:2").args()),
             Ok(Reply::Ok)
         );
-        assert_eq!(killed(&clients), [1]);
-        assert!(own.close_after_reply);
+        assert_eq!(killed_ids(&clients), [1]);
+        assert!(client_settings.close_after_reply);
         assert_eq!(
-            text(kill(&mut own, (&clients, &Users::default()), args("CLIENT KILL 10.0.0.1:9").args())),
+            error_text(kill(
+                &mut client_settings,
+                (&clients, &Users::default()),
+                args("CLIENT KILL 10.0.0.1:9").args()
+            )),
             "ERR No such client"
         );
     }
 
     #[test]
     fn the_new_form_of_kill_returns_a_count_and_skips_the_caller() {
-        let clients = connected(3);
-        let mut own = SessionSettings { id: 2, ..settings() };
+        let clients = registry_with(3);
+        let mut client_settings = SessionSettings { id: 2, ..settings() };
         assert_eq!(
-            kill(&mut own, (&clients, &Users::default()), args("CLIENT KILL TYPE normal").args()),
+            kill(&mut client_settings, (&clients, &Users::default()), args("CLIENT KILL TYPE normal").args()),
             Ok(Reply::Integer(2))
         );
-        assert_eq!(killed(&clients), [1, 3]);
-        assert!(!own.close_after_reply);
+        assert_eq!(killed_ids(&clients), [1, 3]);
+        assert!(!client_settings.close_after_reply);
         let line = "CLIENT KILL LADDR 10.0.0.2:6379 ID 2 SKIPME no";
-        assert_eq!(kill(&mut own, (&clients, &Users::default()), args(line).args()), Ok(Reply::Integer(1)));
-        assert!(own.close_after_reply);
         assert_eq!(
-            kill(&mut own, (&clients, &Users::default()), args("CLIENT KILL ID 99").args()),
+            kill(&mut client_settings, (&clients, &Users::default()), args(line).args()),
+            Ok(Reply::Integer(1))
+        );
+        assert!(client_settings.close_after_reply);
+        assert_eq!(
+            kill(&mut client_settings, (&clients, &Users::default()), args("CLIENT KILL ID 99").args()),
             Ok(Reply::Integer(0))
         );
     }

@@ -49,12 +49,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let options = TrackingOptions::parse(args.from(2))?;
     let is_on = options.is_on;
-    let set = cx.with_immediate_context(|cx| {
-        let set = options.apply(cx.settings, &cx.node.trackers, &cx.shared.clients);
+    let result = cx.with_immediate_context(|cx| {
+        let result = options.apply(cx.settings, &cx.node.trackers, &cx.shared.clients);
         cx.client.publish_settings(cx.settings);
-        set.map(|()| cx.settings.tracking.as_ref().map(|tracking| tracking.prefixes.clone()))
+        result.map(|()| cx.settings.tracking.as_ref().map(|tracking| tracking.prefixes.clone()))
     });
-    let prefixes = set.transpose()?.flatten().unwrap_or_default();
+    let prefixes = result.transpose()?.flatten().unwrap_or_default();
     // Wake the control plane, so that it starts requesting key changes from peers if that is now necessary.
     cx.node().notify_control(ControlInput::Tick);
     let timeout = Duration::from_millis(cx.node().config.load().tracking_staleness_ms);
@@ -68,7 +68,7 @@ pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
         if let Some(tracking) = session.settings.tracking.as_mut().filter(|_| cx.transaction().is_some()) {
             // The current EXEC runs alone on its connection, and its reply is the first that the client may
             // cache.
-            tracking.last_cached = Some(session.pipeline.next_sequence().wrapping_sub(1));
+            tracking.last_cached_sequence = Some(session.pipeline.next_sequence().wrapping_sub(1));
         }
     }
     Ok(Reply::Ok)
@@ -137,18 +137,18 @@ impl TrackingOptions {
     /// Validates the new prefixes, and merges them with those of the client's previous tracking state,
     /// `before`.
     fn prefixes(&self, before: Option<&ClientTracking>) -> Result<Vec<Vec<u8>>, CommandError> {
-        let known = before.map_or(&[][..], |tracking| &tracking.prefixes);
+        let existing = before.map_or(&[][..], |tracking| &tracking.prefixes);
         match () {
             () if !self.is_on => return Ok(Vec::new()),
             () if !self.is_broadcast && !self.prefixes.is_empty() => return Err(PREFIX_NEEDS_BCAST),
-            () if before.is_some() && known.is_empty() == self.is_broadcast => return Err(BCAST_SWITCH),
+            () if before.is_some() && existing.is_empty() == self.is_broadcast => return Err(BCAST_SWITCH),
             () if self.is_broadcast && self.mode != TrackingMode::All => return Err(NOT_WITH_BCAST),
-            () if known.len() + self.prefixes.len() > PREFIXES_MAX => return Err(TOO_MANY_PREFIXES),
+            () if existing.len() + self.prefixes.len() > PREFIXES_MAX => return Err(TOO_MANY_PREFIXES),
             () => {}
         }
         for (index, new) in self.prefixes.iter().enumerate() {
             let provided = self.prefixes.iter().skip(index + 1).map(|other| ("another provided", other));
-            let mut others = known.iter().map(|other| ("an existing", other)).chain(provided);
+            let mut others = existing.iter().map(|other| ("an existing", other)).chain(provided);
             if let Some((which, other)) =
                 others.find(|(_, other)| other.starts_with(new) || new.starts_with(other))
             {
@@ -158,7 +158,7 @@ impl TrackingOptions {
                 return Err(CommandError::Text(text.into()));
             }
         }
-        let mut all = [known, &self.prefixes].concat();
+        let mut all = [existing, &self.prefixes].concat();
         all.extend((self.is_broadcast && self.prefixes.is_empty()).then(Vec::new));
         all.sort();
         all.dedup();
@@ -179,8 +179,8 @@ impl TrackingOptions {
         };
         let redirect = redirect.map(find).transpose()?;
         let prefixes = self.prefixes(settings.tracking.as_ref())?;
-        let before = settings.tracking.as_ref().map_or(TrackingMode::All, |tracking| tracking.mode);
-        if is_on && mode != before && ![mode, before].contains(&TrackingMode::All) {
+        let previous_mode = settings.tracking.as_ref().map_or(TrackingMode::All, |tracking| tracking.mode);
+        if is_on && mode != previous_mode && ![mode, previous_mode].contains(&TrackingMode::All) {
             return Err(MODE_SWITCH);
         }
         settings.tracking = is_on.then(|| ClientTracking {
@@ -188,8 +188,8 @@ impl TrackingOptions {
             prefixes,
             no_loop,
             redirect,
-            caching: None,
-            last_cached: None,
+            caching_override: None,
+            last_cached_sequence: None,
             _tracker_ref: Arc::clone(trackers),
         });
         Ok(())
@@ -205,7 +205,7 @@ pub fn caching(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult 
         TrackingMode::OptOut if is_cached => Err(ONLY_OPTIN),
         TrackingMode::OptIn if !is_cached => Err(ONLY_OPTOUT),
         _ => {
-            tracking.caching = Some(is_cached);
+            tracking.caching_override = Some(is_cached);
             Ok(Reply::Ok)
         }
     }
@@ -220,9 +220,9 @@ pub fn info(settings: &SessionSettings) -> Reply {
                 (true, "on"),
                 (!tracking.prefixes.is_empty(), "bcast"),
                 (tracking.mode == TrackingMode::OptIn, "optin"),
-                (tracking.caching == Some(true), "caching-yes"),
+                (tracking.caching_override == Some(true), "caching-yes"),
                 (tracking.mode == TrackingMode::OptOut, "optout"),
-                (tracking.caching == Some(false), "caching-no"),
+                (tracking.caching_override == Some(false), "caching-no"),
                 (tracking.no_loop, "noloop"),
                 (tracking.redirect.is_some_and(|redirect| redirect.is_broken), "broken_redirect"),
             ];
@@ -232,13 +232,13 @@ pub fn info(settings: &SessionSettings) -> Reply {
     let prefixes = settings.tracking.iter().flat_map(|tracking| &tracking.prefixes);
     Reply::map([
         ("flags", Reply::Set(flags.into_iter().map(Reply::text).collect())),
-        ("redirect", Reply::Integer(redirection(settings))),
+        ("redirect", Reply::Integer(redirect_id(settings))),
         ("prefixes", Reply::Array(prefixes.cloned().map(Reply::Bulk).collect())),
     ])
 }
 
 /// `CLIENT GETREDIR`: the ID of the redirect target, 0 if there is none, or -1 if tracking is off.
-pub fn redirection(settings: &SessionSettings) -> i64 {
+pub fn redirect_id(settings: &SessionSettings) -> i64 {
     let Some(tracking) = &settings.tracking else { return -1 };
     tracking.redirect.map_or(0, |redirect| i64::try_from(redirect.client).unwrap_or(i64::MAX))
 }
@@ -246,7 +246,7 @@ pub fn redirection(settings: &SessionSettings) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::commands::fixtures::{args, settings, text};
+    use crate::client::commands::fixtures::{args, error_text, settings};
 
     fn track(settings: &mut SessionSettings, line: &str) -> CommandResult {
         let options = TrackingOptions::parse(line.split_whitespace().map(str::as_bytes))?;
@@ -280,13 +280,15 @@ mod tests {
             ("ON PREFIX a", "ERR PREFIX option requires BCAST mode to be enabled"),
             ("ON BCAST OPTIN", "ERR OPTIN and OPTOUT are not compatible with BCAST"),
         ] {
-            assert_eq!(text(track(&mut settings, line)), error);
+            assert_eq!(error_text(track(&mut settings, line)), error);
         }
-        assert_eq!((redirection(&settings), flags(&settings)), (-1, vec![Reply::text("off")]));
+        assert_eq!((redirect_id(&settings), flags(&settings)), (-1, vec![Reply::text("off")]));
         assert_eq!(track(&mut settings, "on optin noloop"), Ok(Reply::Ok));
-        assert!(text(track(&mut settings, "ON OPTOUT")).starts_with("ERR You can't switch OPTIN/OPTOUT"));
+        assert!(
+            error_text(track(&mut settings, "ON OPTOUT")).starts_with("ERR You can't switch OPTIN/OPTOUT")
+        );
         assert_eq!(
-            (redirection(&settings), flags(&settings)),
+            (redirect_id(&settings), flags(&settings)),
             (0, ["on", "optin", "noloop"].map(Reply::text).to_vec())
         );
         assert_eq!(track(&mut settings, "OFF"), Ok(Reply::Ok));

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_slot_is_a_number_and_a_run_a_range() {
+    fn a_single_slot_is_shown_as_a_number_and_consecutive_slots_as_a_range() {
         let (mut view, _) = view(1, &[]);
         view.nodes[0].ranges = vec![(0, 0), (2, 5)];
         assert!(text(&nodes(&view)).ends_with("connected 0 2-5\n"));

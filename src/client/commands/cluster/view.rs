@@ -125,14 +125,14 @@ pub(super) mod tests {
         (AdvertisedCluster::build(nodes.collect(), NodeId(1), &ring, 4), ring)
     }
 
-    fn covered(view: &AdvertisedCluster) -> Vec<Slot> {
+    fn covered_slots(view: &AdvertisedCluster) -> Vec<Slot> {
         view.ranges.iter().flat_map(|range| range.first..=range.last).collect()
     }
 
     #[test]
     fn every_slot_is_shown_once_at_its_primary_while_all_are_up() {
         let (view, ring) = view(6, &[]);
-        assert_eq!(covered(&view), (0..SLOTS).collect::<Vec<_>>());
+        assert_eq!(covered_slots(&view), (0..SLOTS).collect::<Vec<_>>());
         for range in &view.ranges {
             let id = view.nodes[range.node].id;
             assert!((range.first..=range.last).all(|slot| ring.primary(slot) == Some(id)));
@@ -144,7 +144,7 @@ pub(super) mod tests {
     #[test]
     fn slots_of_a_dead_primary_are_shown_at_the_first_live_replica() {
         let (view, ring) = view(6, &[2]);
-        assert_eq!(covered(&view), (0..SLOTS).collect::<Vec<_>>());
+        assert_eq!(covered_slots(&view), (0..SLOTS).collect::<Vec<_>>());
         for range in &view.ranges {
             let id = view.nodes[range.node].id;
             for slot in range.first..=range.last {
@@ -168,7 +168,7 @@ pub(super) mod tests {
     #[test]
     fn a_slot_without_live_replicas_is_shown_elsewhere_and_the_state_is_fail() {
         let (view, ring) = view(6, &[2, 3, 4]);
-        assert_eq!(covered(&view), (0..SLOTS).collect::<Vec<_>>());
+        assert_eq!(covered_slots(&view), (0..SLOTS).collect::<Vec<_>>());
         let lost =
             (0..SLOTS).filter(|&slot| ring.replicas(slot).iter().all(|id| (2..=4).contains(&id.0))).count();
         assert!(lost > 0);

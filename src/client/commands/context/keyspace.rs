@@ -5,7 +5,7 @@ use gyre_cluster::level::Level;
 use gyre_cluster::outcome::Outcome;
 use gyre_storage::{KeyCount, KeyRef, KeysPage, LiveKey, SlotSet};
 
-use super::{CommandContext, unexpected};
+use super::{CommandContext, outcome_error};
 use crate::client::commands::args::number;
 use crate::client::commands::gather::gather;
 use crate::client::commands::{CommandError, CommandResult};
@@ -34,7 +34,7 @@ impl CommandContext {
                 }
                 Ok(page)
             }
-            other => Err(unexpected(other)),
+            other => Err(outcome_error(other)),
         }
     }
 
@@ -59,7 +59,7 @@ impl CommandContext {
     pub async fn count(&self, slots: &SlotSet) -> Result<Vec<KeyCount>, CommandError> {
         match self.worker.execute(|core, shell, now, tag| core.count(shell, now, tag, slots)).await {
             Outcome::Counted(counts) => Ok(counts),
-            other => Err(unexpected(other)),
+            other => Err(outcome_error(other)),
         }
     }
 

@@ -7,7 +7,7 @@ use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
 
 use super::CommandContext;
-use crate::client::acknowledgements::Acknowledgements;
+use crate::client::acknowledgments::Acknowledgments;
 use crate::worker::OutcomeFuture;
 
 impl CommandContext {
@@ -23,8 +23,8 @@ impl CommandContext {
     pub fn add_receipts(&self, receipts: impl IntoIterator<Item = Receipt>) {
         for receipt in receipts {
             match self.connection() {
-                Some(connection) => connection.session.borrow_mut().acknowledgements.add(receipt),
-                None => self.effects.acknowledgements.borrow_mut().add(receipt),
+                Some(connection) => connection.session.borrow_mut().acknowledgments.add(receipt),
+                None => self.effects.acknowledgments.borrow_mut().add(receipt),
             }
         }
     }
@@ -36,7 +36,7 @@ impl CommandContext {
     }
 
     /// Removes the receipts of a command that ran for another worker or node, to be sent with its reply.
-    pub fn take_receipts(&self) -> Acknowledgements {
-        self.effects.acknowledgements.take()
+    pub fn take_receipts(&self) -> Acknowledgments {
+        self.effects.acknowledgments.take()
     }
 }

@@ -17,7 +17,7 @@ use gyre_storage::{KeyRef, Record, SLOTS, Store};
 use tokio::task::{spawn_blocking, spawn_local};
 
 use crate::client::commands::args::{number, text_error};
-use crate::client::commands::context::unexpected;
+use crate::client::commands::context::outcome_error;
 use crate::client::commands::options::integer;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::scripts::is_client_db;
@@ -25,7 +25,7 @@ use crate::client::table;
 use crate::worker::node::Node;
 
 /// The subdirectory of the data directory that holds the checkpoints.
-const CHECKPOINTS: &str = "checkpoints";
+const CHECKPOINTS_DIR: &str = "checkpoints";
 const CHUNK_BYTES: u64 = 1 << 20;
 /// How often to check whether the connection that owns a checkpoint is still open.
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub async fn backup(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let connection =
         cx.connection().ok_or(CommandError::text("ERR a backup requires a client connection"))?;
     let client = connection.session.borrow().settings.id;
-    let dir = cx.node().config.load().dir.join(CHECKPOINTS).join(client.to_string());
+    let dir = cx.node().config.load().dir.join(CHECKPOINTS_DIR).join(client.to_string());
     match args.len() {
         2 => create_backup_checkpoint(cx, dir).await,
         4 => {
@@ -67,7 +67,7 @@ async fn create_backup_checkpoint(cx: &CommandContext, dir: PathBuf) -> CommandR
     }
     let (store, to, now) = (Arc::clone(&cx.node().store), dir.clone(), cx.now());
     let files = run_blocking(move || checkpoint(&store, &to)).await?;
-    spawn_local(remove_with_connection(cx.copy(), dir));
+    spawn_local(remove_when_disconnected(cx.copy(), dir));
     let id = Reply::text(cx.node().id.to_string());
     Ok(Reply::map([("id", id), ("taken-at-ms", number(now.0)), ("files", files)]))
 }
@@ -99,11 +99,11 @@ fn read_chunk(path: &Path, offset: u64) -> io::Result<Reply> {
 }
 
 async fn run_blocking(work: impl FnOnce() -> io::Result<Reply> + Send + 'static) -> CommandResult {
-    let done = spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
-    done.map_err(|error| text_error(format!("ERR cannot create or read the checkpoint: {error}")))
+    let result = spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
+    result.map_err(|error| text_error(format!("ERR cannot create or read the checkpoint: {error}")))
 }
 
-async fn remove_with_connection(cx: CommandContext, dir: PathBuf) {
+async fn remove_when_disconnected(cx: CommandContext, dir: PathBuf) {
     while cx.connection().is_some() {
         tokio::time::sleep(CONNECTION_POLL_INTERVAL).await;
     }
@@ -112,7 +112,7 @@ async fn remove_with_connection(cx: CommandContext, dir: PathBuf) {
 
 /// Removes the checkpoints that an earlier process left in the data directory `dir`.
 pub fn remove_checkpoints(dir: &Path) {
-    remove(&dir.join(CHECKPOINTS));
+    remove(&dir.join(CHECKPOINTS_DIR));
 }
 
 fn remove(dir: &Path) {
@@ -123,13 +123,13 @@ fn remove(dir: &Path) {
     }
 }
 
-/// `GYRE FORGOTTEN`: the time, in Unix milliseconds, up to which this node has purged tombstones or soon
+/// `GYRE TOMBSTONE-CUTOFF`: the time, in Unix milliseconds, up to which this node has purged tombstones or soon
 /// will. Restoring a backup that is not newer can revive deleted keys.
 pub fn tombstone_cutoff(node: &Node) -> Reply {
     let grace_ms = node.config.load().tombstone_grace_seconds().saturating_mul(1_000);
     // Also consider the actual GC watermarks, because the grace period may have been shorter in the past.
-    let hidden = (0..SLOTS).map(|slot| node.store.gc_watermark(slot).hidden.millis());
-    let watermark = hidden.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);
+    let watermarks = (0..SLOTS).map(|slot| node.store.gc_watermark(slot).hidden.millis());
+    let watermark = watermarks.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);
     // Add the time for which tombstone GC assumes that a deletion can be in flight, because a backup may have
     // missed such a deletion.
     number(watermark.saturating_add(grace_ms / 6))
@@ -166,6 +166,6 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
             cx.invalidate_key(key, UNKNOWN_VERSION).await;
             Ok(Reply::Ok)
         }
-        other => Err(unexpected(other)),
+        other => Err(outcome_error(other)),
     }
 }

@@ -9,7 +9,7 @@ use gyre_protocol::Reply;
 use crate::client::commands::args::number;
 use crate::client::commands::gather::gather;
 use crate::client::commands::options::integer;
-use crate::client::commands::value::size_of;
+use crate::client::commands::value::value_bytes;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 
 /// The default and the maximum number of keys in the reply.
@@ -28,7 +28,7 @@ pub async fn hotkeys(cx: &CommandContext, args: &Arguments) -> CommandResult {
             ("db", Reply::Integer(db.into())),
             ("reads-per-second", number(reads)),
             ("writes-per-second", number(writes)),
-            ("bytes", Reply::count(size_of(&record, cx.now()))),
+            ("bytes", Reply::count(value_bytes(&record, cx.now()))),
         ]))
     });
     Ok(Reply::Array(entries.await?))

@@ -14,7 +14,7 @@ pub fn reply(node: &Node) -> Reply {
     let status = &control.repair;
     let (totals, tree) = (&status.totals, node.store.tree_stats());
     let oldest = status.oldest();
-    let pairs = status.pairs.iter().map(|pair| describe(node, pair, now));
+    let pairs = status.pairs.iter().map(|pair| describe_pair(node, pair, now));
     Reply::map([
         ("node", Reply::text(node.id.to_string())),
         ("interval-seconds", number(config.repair_interval_seconds)),
@@ -46,23 +46,23 @@ pub fn reply(node: &Node) -> Reply {
 /// Seconds since the least recently verified slot was compared with a peer, or since the node started if it
 /// never was. `None` if this node shares no slot with a peer.
 pub fn oldest_seconds(status: &RepairStatus, now: UnixMillis, started: UnixMillis) -> Option<u64> {
-    status
-        .oldest()
-        .map(|(clock, _)| age(clock, now).unwrap_or_else(|| now.0.saturating_sub(started.0) / 1_000))
+    status.oldest().map(|(timestamp, _)| {
+        age_seconds(timestamp, now).unwrap_or_else(|| now.0.saturating_sub(started.0) / 1_000)
+    })
 }
 
 /// Seconds since `timestamp`; `None` if it is zero, which means "never".
-fn age(clock: Hlc, now: UnixMillis) -> Option<u64> {
-    (clock > Hlc::ZERO).then(|| now.0.saturating_sub(clock.millis()) / 1_000)
+fn age_seconds(timestamp: Hlc, now: UnixMillis) -> Option<u64> {
+    (timestamp > Hlc::ZERO).then(|| now.0.saturating_sub(timestamp.millis()) / 1_000)
 }
 
-fn describe(node: &Node, pair: &PairStatus, now: UnixMillis) -> Reply {
+fn describe_pair(node: &Node, pair: &PairStatus, now: UnixMillis) -> Reply {
     let topology = node.topology.load();
     let member = (**topology).as_ref().and_then(|topology| topology.members.get(&pair.peer));
     let address = member.map_or(Reply::Null, |member| Reply::text(member.client_addr.to_string()));
-    let (state, done, total, moved, for_ms) = match pair.state {
-        PairState::Running { done, total, stats: moved, elapsed_ms: for_ms } => {
-            ("running", done, total, moved, for_ms)
+    let (state, done, total, transferred, running_ms) = match pair.state {
+        PairState::Running { done, total, stats: transferred, elapsed_ms: running_ms } => {
+            ("running", done, total, transferred, running_ms)
         }
         PairState::Waiting => ("waiting", 0, pair.requested_slots, TransferStats::default(), 0),
         PairState::Down => ("down", 0, pair.requested_slots, TransferStats::default(), 0),
@@ -76,14 +76,14 @@ fn describe(node: &Node, pair: &PairStatus, now: UnixMillis) -> Reply {
         ("slots", number(pair.slots as u64)),
         ("slots-done", number(done as u64)),
         ("slots-total", number(total as u64)),
-        ("rows-pulled", number(moved.rows_pulled)),
-        ("rows-pushed", number(moved.rows_pushed)),
-        ("running-ms", number(for_ms)),
+        ("rows-pulled", number(transferred.rows_pulled)),
+        ("rows-pushed", number(transferred.rows_pushed)),
+        ("running-ms", number(running_ms)),
         ("completed", number(pair.completed)),
         ("failures", number(u64::from(pair.failures))),
         ("last-error", pair.error.map_or(Reply::Null, |error| Reply::text(error.to_string()))),
         ("verified-seconds-ago", pair.verified_ms_ago.map_or(Reply::Null, |ms| number(ms / 1_000))),
-        ("oldest-unverified-seconds", age(pair.oldest.0, now).map_or(Reply::Null, number)),
+        ("oldest-unverified-seconds", age_seconds(pair.oldest.0, now).map_or(Reply::Null, number)),
     ])
 }
 
@@ -111,13 +111,13 @@ mod tests {
     #[test]
     fn the_oldest_age_is_the_maximum_over_peers_and_is_the_uptime_if_never_verified() {
         let (now, started) = (UnixMillis(100_000), UnixMillis(40_000));
-        let of = |clocks: &[Hlc]| {
-            let pairs = clocks.iter().map(|&clock| pair(clock)).collect();
+        let oldest_of = |clocks: &[Hlc]| {
+            let pairs = clocks.iter().map(|&timestamp| pair(timestamp)).collect();
             oldest_seconds(&RepairStatus { pairs, ..RepairStatus::default() }, now, started)
         };
-        assert_eq!(of(&[]), None);
-        assert_eq!(of(&[Hlc::from_millis(90_000), Hlc::from_millis(70_000)]), Some(30));
-        assert_eq!(of(&[Hlc::from_millis(90_000), Hlc::ZERO]), Some(60));
-        assert_eq!(of(&[Hlc::from_millis(110_000)]), Some(0));
+        assert_eq!(oldest_of(&[]), None);
+        assert_eq!(oldest_of(&[Hlc::from_millis(90_000), Hlc::from_millis(70_000)]), Some(30));
+        assert_eq!(oldest_of(&[Hlc::from_millis(90_000), Hlc::ZERO]), Some(60));
+        assert_eq!(oldest_of(&[Hlc::from_millis(110_000)]), Some(0));
     }
 }

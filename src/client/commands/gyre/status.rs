@@ -34,15 +34,15 @@ pub fn status(node: &Node) -> Reply {
     pairs.push(("uptime-seconds", number(node.uptime().as_secs())));
     pairs.push(("incarnation", number(node.incarnation())));
     pairs.push(("clients", Reply::count(node.clients.load(Ordering::Relaxed))));
-    pairs.extend(clock(node));
+    pairs.extend(clock_fields(node));
     let oldest = repair::oldest_seconds(&node.control.load().repair, node.now().wall, node.started_at);
     pairs.push(("oldest-unverified-seconds", oldest.map_or(Reply::Null, number)));
     pairs.extend(tombstone_gc::status_fields(node));
     if let Some(topology) = (**topology).as_ref() {
-        pairs.extend(cluster(topology));
+        pairs.extend(cluster_fields(topology));
         pairs.push(("transition", describe_transition(node).map_or(Reply::Null, Reply::text)));
         let skews = &node.control.load().skews;
-        let members = topology.members.values().map(|member| describe(node, &ring, member, skews));
+        let members = topology.members.values().map(|member| describe_member(node, &ring, member, skews));
         pairs.push(("nodes", Reply::Array(members.collect())));
     } else {
         pairs.push(("cluster-name", Reply::text(node.config.load().cluster_name.as_str())));
@@ -52,7 +52,7 @@ pub fn status(node: &Node) -> Reply {
 }
 
 /// The status fields that compare this node's clock with its peers, and the [`warnings`].
-fn clock(node: &Node) -> [(&'static str, Reply); 5] {
+fn clock_fields(node: &Node) -> [(&'static str, Reply); 5] {
     let control = node.control.load();
     let ahead_ms = node.clock.ahead_ms(node.now().wall);
     [
@@ -81,7 +81,7 @@ pub fn ring(node: &Node) -> Reply {
     let ring = node.ring();
     let mut pairs = Vec::new();
     if let Some(topology) = (**topology).as_ref() {
-        pairs.extend(cluster(topology));
+        pairs.extend(cluster_fields(topology));
     }
     let replica = |id: &NodeId| {
         let member = (**topology).as_ref().and_then(|topology| topology.members.get(id));
@@ -138,7 +138,7 @@ pub fn hints(node: &Node) -> Reply {
     ])
 }
 
-fn cluster(topology: &Topology) -> [(&'static str, Reply); 4] {
+fn cluster_fields(topology: &Topology) -> [(&'static str, Reply); 4] {
     [
         ("cluster-name", Reply::text(topology.cluster_name.as_str())),
         ("cluster-id", Reply::text(format!("{:032x}", topology.cluster_id))),
@@ -147,12 +147,13 @@ fn cluster(topology: &Topology) -> [(&'static str, Reply); 4] {
     ]
 }
 
-fn describe(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) -> Reply {
+fn describe_member(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) -> Reply {
     let owned = ring.ownership(member.id);
     let phi = phi_of(node, member.id);
     let health = health_of(node, member.id);
     let skew = skews.iter().find(|skew| skew.peer == member.id);
-    let skew_ms = |of: fn(&Skew) -> i64| skew.map_or(Reply::Null, |skew| Reply::Double(millis(of(skew))));
+    let skew_ms =
+        |field: fn(&Skew) -> i64| skew.map_or(Reply::Null, |skew| Reply::Double(millis(field(skew))));
     let traffic = node.peers.all().into_iter().find(|(id, _, _)| *id == member.id);
     let (queued, sent, dropped) = traffic.map_or((0, 0, 0), |(_, _, statistics)| {
         (statistics.queued() as u64, statistics.sent_bytes(), statistics.dropped())

@@ -27,7 +27,7 @@ pub fn status_fields(node: &Node) -> [(&'static str, Reply); 4] {
     [
         ("gc-watermark-age-seconds", gc_watermark_age_seconds(node).map_or(Reply::Null, number)),
         ("gc-blocked-by", Reply::Array(status.blocked_by().iter().map(name).collect())),
-        ("purged-keys", number(status.keys)),
+        ("purged-keys", number(status.keys_purged)),
         ("tombstone-grace-seconds", number(node.config.load().tombstone_grace_seconds())),
     ]
 }

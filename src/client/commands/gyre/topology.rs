@@ -20,16 +20,16 @@ pub fn topology(node: &Node, args: Args<'_>) -> CommandResult {
     let argv: Vec<&[u8]> = (2..args.len()).map(|index| args.arg(index)).collect();
     match argv[..] {
         [] => Ok(status(node)),
-        [arg] if is(arg, "CANCEL") => update_topology(node, |topology, at| {
-            topology.cancel_pending_changes(at);
+        [arg] if is(arg, "CANCEL") => update_topology(node, |topology, version| {
+            topology.cancel_pending_changes(version);
             Ok(())
         }),
         [arg] if is(arg, "LEAVE") => leave(node, node.id.to_string().as_bytes(), false),
         [arg, member] if is(arg, "LEAVE") => leave(node, member, false),
         [arg, member, dead] if is(arg, "LEAVE") && is(dead, "DEAD") => leave(node, member, true),
-        [arg, factor] if is(arg, "FACTOR") => update_topology(node, |topology, at| {
+        [arg, factor] if is(arg, "FACTOR") => update_topology(node, |topology, version| {
             let factor = parse_number(factor).ok_or("the replication factor must be from 1 to 7")?;
-            let is_valid = topology.set_replication_factor(at, factor);
+            let is_valid = topology.set_replication_factor(version, factor);
             is_valid.then_some(()).ok_or_else(|| "the replication factor must be from 1 to 7".into())
         }),
         [arg, ref members @ ..] if is(arg, "RECOVER") && !members.is_empty() => recover(node, members),
@@ -43,8 +43,8 @@ pub fn topology(node: &Node, args: Args<'_>) -> CommandResult {
 /// Removes `member` from the cluster. A live member first transfers its data to the new owners. The data of a
 /// dead member is copied from the remaining replicas.
 fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
-    update_topology(node, |topology, at| {
-        let member = find(topology, member)?;
+    update_topology(node, |topology, version| {
+        let member = find_member(topology, member)?;
         let (id, address) = (member.id, member.client_addr.to_string());
         let is_up = id == node.id || node.peers.is_up(id);
         match (topology.state(id), is_up, is_dead) {
@@ -57,7 +57,7 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
             }
             _ => {}
         }
-        topology.set_directive(id, at, Directive::Leave { is_dead });
+        topology.set_directive(id, version, Directive::Leave { is_dead });
         let target = topology.desired_layout();
         let (remaining, factor) = (target.owners.len(), target.replication_factor);
         if remaining < usize::from(factor) && remaining < topology.plan.layout.owners.len() {
@@ -72,10 +72,10 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
 /// Forces the cluster to continue without the lost `members`, when too few owners remain for a Paxos
 /// majority.
 fn recover(node: &Node, members: &[&[u8]]) -> CommandResult {
-    update_topology(node, |topology, at| {
+    update_topology(node, |topology, version| {
         let mut lost = BTreeSet::new();
         for name in members {
-            let member = find(topology, name)?;
+            let member = find_member(topology, name)?;
             let is_up = member.id == node.id || node.peers.is_up(member.id);
             if is_up && !topology.has_lost_disk(member.id) {
                 return Err(format!("{} is not lost: it is responding", member.client_addr));
@@ -89,14 +89,14 @@ fn recover(node: &Node, members: &[&[u8]]) -> CommandResult {
                 "a majority of the owners remains: remove the lost nodes one at a time instead, which loses no data".into(),
             );
         }
-        topology.force_recovery(&lost, at).then_some(()).ok_or_else(|| "no owner would be left".into())
+        topology.force_recovery(&lost, version).then_some(()).ok_or_else(|| "no owner would be left".into())
     })
 }
 
 /// Changes the number of virtual nodes or the rack of `member`.
 fn set(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandResult {
-    update_topology(node, |topology, at| {
-        let id = find(topology, member)?.id;
+    update_topology(node, |topology, version| {
+        let id = find_member(topology, member)?.id;
         let target = topology.desired_layout();
         let share = target.owners.get(&id).ok_or("that node is leaving or has left the cluster")?;
         let (mut rack, mut vnodes) = (share.rack.clone(), share.vnodes);
@@ -111,7 +111,7 @@ fn set(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandResult {
                 _ => return Err("syntax error".into()),
             }
         }
-        let is_valid = topology.set_directive(id, at, Directive::Own { rack, vnodes });
+        let is_valid = topology.set_directive(id, version, Directive::Own { rack, vnodes });
         is_valid.then_some(()).ok_or_else(|| "VNODES must be from 1 to 4096, and RACK a short name".into())
     })
 }
@@ -127,11 +127,11 @@ fn update_topology(
             "ERR this node has not compared its clock with its peers yet: try again",
         ));
     }
-    let at = Version { hlc: node.clock.stamp(node.now().wall), node: node.id.0 };
+    let version = Version { hlc: node.clock.stamp(node.now().wall), node: node.id.0 };
     let mut rejection = Some("the cluster has not formed yet".to_string());
     let installed = node.install_topology(|current| {
         let mut topology = current?.clone();
-        rejection = update(&mut topology, at).err();
+        rejection = update(&mut topology, version).err();
         rejection.is_none().then_some(topology)
     });
     match (installed, rejection) {
@@ -142,7 +142,7 @@ fn update_topology(
 }
 
 /// Finds the member whose ID begins with `name`, or whose address is `name`.
-fn find<'a>(topology: &'a Topology, name: &[u8]) -> Result<&'a Member, String> {
+fn find_member<'a>(topology: &'a Topology, name: &[u8]) -> Result<&'a Member, String> {
     let name = String::from_utf8_lossy(name);
     let is_named = |member: &&Member| {
         let is_id = name.len() >= 4 && member.id.to_string().starts_with(&*name);
@@ -193,7 +193,7 @@ fn status(node: &Node) -> Reply {
     let plan = &topology.plan;
     let step = plan.phase().map_or("none", TransitionPhase::name);
     let is_target_ring = topology.desired_layout().is_same_ring(&plan.layout);
-    let is_changing = plan.change.is_some() || (!is_target_ring && control.obstacle.is_none());
+    let is_changing = plan.transition.is_some() || (!is_target_ring && control.obstacle.is_none());
     let nodes = topology.members.values().filter_map(|member| {
         let progress = progress(node, &control, plan.epoch, member.id);
         let state = topology.state(member.id)?;

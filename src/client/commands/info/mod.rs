@@ -21,9 +21,9 @@ use crate::client::health;
 use crate::client::metrics::CommandStats;
 use crate::config::{ClientMode, Config};
 
-use process::Process;
+use process::ProcessStats;
 use sections::Section;
-use text::{InfoText, hundredths};
+use text::{InfoText, format_ratio};
 
 /// How long `INFO` waits for the key counts. They are slow only just after a node has started.
 const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -31,15 +31,15 @@ const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(250);
 /// `INFO [section …]`. Only the keyspace section has to wait for other nodes.
 pub async fn info(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let sections = sections::selected(&args.from(1).collect::<Vec<_>>());
-    let is_counted = sections.contains(&Section::Keyspace);
+    let needs_key_counts = sections.contains(&Section::Keyspace);
     // Many clients send INFO on connecting, so no database is listed if the counts are not available soon.
-    let counts = async { if is_counted { cx.count(&SlotSet::all()).await.ok() } else { None } };
+    let counts = async { if needs_key_counts { cx.count(&SlotSet::all()).await.ok() } else { None } };
     let counts = tokio::time::timeout(KEY_COUNT_TIMEOUT, counts).await.ok().flatten().unwrap_or_default();
-    Ok(cx.with_immediate_context(|cx| text_of(cx, &sections, &counts)).unwrap_or(Reply::Null))
+    Ok(cx.with_immediate_context(|cx| render(cx, &sections, &counts)).unwrap_or(Reply::Null))
 }
 
 /// Renders `sections`. `counts` holds the key counts by database.
-pub fn text_of(cx: &ImmediateContext<'_>, sections: &[Section], counts: &[KeyCount]) -> Reply {
+pub fn render(cx: &ImmediateContext<'_>, sections: &[Section], counts: &[KeyCount]) -> Reply {
     let config = cx.node.config.load();
     let mut text = InfoText::default();
     for section in sections {
@@ -51,7 +51,7 @@ pub fn text_of(cx: &ImmediateContext<'_>, sections: &[Section], counts: &[KeyCou
             Section::Persistence => persistence(&mut text, cx),
             Section::Stats => stats(&mut text, cx),
             Section::Replication => replication(&mut text, &cx.node.run_id),
-            Section::Cpu => cpu(&mut text, &Process::read()),
+            Section::Cpu => cpu(&mut text, &ProcessStats::read()),
             Section::Modules => text.section("Modules"),
             Section::Commandstats => command_stats(&mut text, &cx.shared.metrics.commands()),
             Section::Errorstats => error_stats(&mut text, &cx.shared.metrics.errors()),
@@ -72,7 +72,10 @@ fn server(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     text.field("redis_git_dirty", 0);
     text.field("redis_build_id", "0");
     text.field("redis_mode", config.client_mode.name());
-    text.field("os", format_args!("{} {} {}", os_name(), Process::read().kernel, std::env::consts::ARCH));
+    text.field(
+        "os",
+        format_args!("{} {} {}", os_name(), ProcessStats::read().kernel, std::env::consts::ARCH),
+    );
     text.field("arch_bits", usize::BITS);
     text.field("monotonic_clock", "POSIX clock_gettime");
     text.field("multiplexing_api", "epoll");
@@ -154,7 +157,7 @@ fn clients(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     text.field("connected_clients", cx.shared.clients.len());
     text.field("cluster_connections", cx.node.peers.links());
     text.field("maxclients", config.maxclients);
-    text.field("blocked_clients", cx.shared.blocked.load(Ordering::Relaxed));
+    text.field("blocked_clients", cx.shared.blocked_clients.load(Ordering::Relaxed));
     let all = cx.shared.clients.all();
     text.field(
         "tracking_clients",
@@ -166,13 +169,13 @@ fn clients(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
 /// `used_memory` is the resident set size: all memory that the process occupies, including caches and
 /// memtables.
 fn memory(text: &mut InfoText, cx: &ImmediateContext<'_>) {
-    let (process, store) = (Process::read(), cx.node.store.stats());
+    let (process, store) = (ProcessStats::read(), cx.node.store.stats());
     let config = cx.node.config.load();
     text.section("Memory");
     text.size("used_memory", process.resident_bytes);
     text.size("used_memory_rss", process.resident_bytes);
     text.size("used_memory_peak", process.resident_peak_bytes);
-    let percent = hundredths(process.resident_bytes.saturating_mul(100), process.resident_peak_bytes);
+    let percent = format_ratio(process.resident_bytes.saturating_mul(100), process.resident_peak_bytes);
     text.field("used_memory_peak_perc", format_args!("{percent}%"));
     text.field("used_memory_row_cache", store.cache_bytes);
     text.field("used_memory_memtables", store.engine.memtable_bytes);
@@ -215,8 +218,8 @@ fn stats(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     text.field("instantaneous_ops_per_sec", rates.commands);
     text.field("total_net_input_bytes", totals.bytes_in);
     text.field("total_net_output_bytes", totals.bytes_out);
-    text.field("instantaneous_input_kbps", hundredths(rates.bytes_in, 1024));
-    text.field("instantaneous_output_kbps", hundredths(rates.bytes_out, 1024));
+    text.field("instantaneous_input_kbps", format_ratio(rates.bytes_in, 1024));
+    text.field("instantaneous_output_kbps", format_ratio(rates.bytes_out, 1024));
     text.field("rejected_connections", cx.shared.clients.rejected.load(Ordering::Relaxed));
     text.zeros(&["sync_full", "sync_partial_ok", "sync_partial_err"]);
     let (expired, evicted) = metrics.expired_and_evicted(&cx.node.control.load());
@@ -255,7 +258,7 @@ fn replication(text: &mut InfoText, run_id: &str) {
     ]);
 }
 
-fn cpu(text: &mut InfoText, process: &Process) {
+fn cpu(text: &mut InfoText, process: &ProcessStats) {
     let seconds = |millis: u64| format!("{}.{:03}000", millis / 1000, millis % 1000);
     text.section("CPU");
     text.field("used_cpu_sys", seconds(process.system_millis));
@@ -268,7 +271,7 @@ fn command_stats(text: &mut InfoText, commands: &[CommandStats]) {
     text.section("Commandstats");
     for command in commands {
         let CommandStats { name, calls, micros, rejected, failed, .. } = command;
-        let per_call = hundredths(*micros, *calls);
+        let per_call = format_ratio(*micros, *calls);
         text.field(
             format_args!("cmdstat_{name}"),
             format_args!(
@@ -315,7 +318,7 @@ fn keyspace(text: &mut InfoText, databases: usize, counts: &[KeyCount]) {
 mod tests {
     use super::*;
 
-    fn written(write: impl FnOnce(&mut InfoText)) -> String {
+    fn rendered(write: impl FnOnce(&mut InfoText)) -> String {
         let mut text = InfoText::default();
         write(&mut text);
         String::from_utf8(text.into_bytes()).unwrap()
@@ -332,11 +335,11 @@ mod tests {
             ..CommandStats::default()
         };
         assert_eq!(
-            written(|text| command_stats(text, &[get])),
+            rendered(|text| command_stats(text, &[get])),
             "# Commandstats\r\ncmdstat_get:calls=3,usec=10,usec_per_call=3.33,rejected_calls=1,failed_calls=0\r\n"
         );
         assert_eq!(
-            written(|text| error_stats(text, &[("ERR".into(), 2)])),
+            rendered(|text| error_stats(text, &[("ERR".into(), 2)])),
             "# Errorstats\r\nerrorstat_ERR:count=2\r\n"
         );
     }
@@ -349,7 +352,7 @@ mod tests {
             KeyCount { keys: 5, expiring: 2, ttl_ms: 3_001 },
         ];
         assert_eq!(
-            written(|text| keyspace(text, 16, &counts)),
+            rendered(|text| keyspace(text, 16, &counts)),
             "# Keyspace\r\ndb0:keys=1,expires=0,avg_ttl=0\r\ndb2:keys=5,expires=2,avg_ttl=1500\r\n"
         );
     }
@@ -357,20 +360,20 @@ mod tests {
     #[test]
     fn a_command_that_was_only_rejected_has_no_latency() {
         let rejected_only = CommandStats { name: "get", rejected: 1, ..CommandStats::default() };
-        assert_eq!(written(|text| latency_stats(text, &[rejected_only])), "# Latencystats\r\n");
+        assert_eq!(rendered(|text| latency_stats(text, &[rejected_only])), "# Latencystats\r\n");
     }
 
     #[test]
     fn the_mode_follows_the_setting() {
         let config = Config { client_mode: ClientMode::Cluster, ..Config::default() };
-        assert_eq!(written(|text| cluster_mode(text, &config)), "# Cluster\r\ncluster_enabled:1\r\n");
-        assert!(written(|text| cluster_mode(text, &Config::default())).ends_with("cluster_enabled:0\r\n"));
+        assert_eq!(rendered(|text| cluster_mode(text, &config)), "# Cluster\r\ncluster_enabled:1\r\n");
+        assert!(rendered(|text| cluster_mode(text, &Config::default())).ends_with("cluster_enabled:0\r\n"));
     }
 
     #[test]
     fn processor_time_is_in_seconds() {
-        let process = Process { user_millis: 1_230, system_millis: 4_005, ..Process::default() };
-        let text = written(|text| cpu(text, &process));
+        let process = ProcessStats { user_millis: 1_230, system_millis: 4_005, ..ProcessStats::default() };
+        let text = rendered(|text| cpu(text, &process));
         assert!(text.contains("used_cpu_user:1.230000\r\n") && text.contains("used_cpu_sys:4.005000\r\n"));
     }
 }

@@ -8,7 +8,7 @@ const TICKS_PER_SECOND: u64 = 100;
 
 /// A snapshot of the process's resource usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Process {
+pub struct ProcessStats {
     /// Memory in use, in bytes (resident set).
     pub resident_bytes: u64,
     /// The peak resident set size, in bytes.
@@ -22,13 +22,13 @@ pub struct Process {
     pub kernel: String,
 }
 
-impl Process {
+impl ProcessStats {
     /// Reads the current statistics of this process.
-    pub fn read() -> Process {
+    pub fn read() -> ProcessStats {
         let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let status = text("/proc/self/status");
-        let (user_millis, system_millis) = processor_millis(&text("/proc/self/stat"));
-        Process {
+        let (user_millis, system_millis) = cpu_millis(&text("/proc/self/stat"));
+        ProcessStats {
             resident_bytes: kib_field(&status, "VmRSS:"),
             resident_peak_bytes: kib_field(&status, "VmHWM:"),
             user_millis,
@@ -48,7 +48,7 @@ fn kib_field(text: &str, name: &str) -> u64 {
 
 /// The user and system CPU time in milliseconds, from fields 14 and 15 of `/proc/self/stat` (see proc(5)).
 /// Field 2, the process name in parentheses, may itself contain spaces and parentheses.
-fn processor_millis(stat: &str) -> (u64, u64) {
+fn cpu_millis(stat: &str) -> (u64, u64) {
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     let mut fields = after_name.split_whitespace().skip(11);
     let mut millis =
@@ -71,14 +71,14 @@ mod tests {
     #[test]
     fn processor_time_is_parsed_after_a_name_with_parentheses() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 100 0 0 0 123 45 0 0 20 0 1 0";
-        assert_eq!(processor_millis(stat), (1230, 450));
-        assert_eq!(processor_millis(""), (0, 0));
+        assert_eq!(cpu_millis(stat), (1230, 450));
+        assert_eq!(cpu_millis(""), (0, 0));
     }
 
     #[test]
     fn this_process_uses_memory() {
         if cfg!(target_os = "linux") {
-            let process = Process::read();
+            let process = ProcessStats::read();
             assert!(process.resident_bytes > 0 && process.resident_peak_bytes >= process.resident_bytes);
             assert!(process.machine_bytes > process.resident_bytes);
         }

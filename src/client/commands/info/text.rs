@@ -30,7 +30,7 @@ impl InfoText {
     /// Adds a size in bytes, and its human-readable form as the field `<name>_human`.
     pub fn size(&mut self, name: &str, bytes: u64) {
         self.field(name, bytes);
-        self.field(format_args!("{name}_human"), human(bytes));
+        self.field(format_args!("{name}_human"), human_bytes(bytes));
     }
 
     /// The text so far.
@@ -45,14 +45,14 @@ impl InfoText {
 }
 
 /// Formats `bytes` in Redis's human-readable form, such as `894.81K`.
-pub fn human(bytes: u64) -> String {
+pub fn human_bytes(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] = [("T", 1 << 40), ("G", 1 << 30), ("M", 1 << 20), ("K", 1 << 10)];
     let unit = UNITS.iter().find(|(_, size)| bytes >= *size);
-    unit.map_or(format!("{bytes}B"), |(unit, size)| format!("{}{unit}", hundredths(bytes, *size)))
+    unit.map_or(format!("{bytes}B"), |(unit, size)| format!("{}{unit}", format_ratio(bytes, *size)))
 }
 
 /// Formats `part / whole` with two decimals, rounded down; `0.00` if `whole` is 0.
-pub fn hundredths(part: u64, whole: u64) -> String {
+pub fn format_ratio(part: u64, whole: u64) -> String {
     let scaled = (u128::from(part) * 100).checked_div(whole.into()).unwrap_or(0);
     format!("{}.{:02}", scaled / 100, scaled % 100)
 }
@@ -79,8 +79,8 @@ mod tests {
         for (bytes, expected) in
             [(0, "0B"), (1023, "1023B"), (916_288, "894.81K"), (25_274_793_984, "23.53G"), (1 << 40, "1.00T")]
         {
-            assert_eq!(human(bytes), expected);
+            assert_eq!(human_bytes(bytes), expected);
         }
-        assert_eq!((hundredths(1, 3).as_str(), hundredths(5, 0).as_str()), ("0.33", "0.00"));
+        assert_eq!((format_ratio(1, 3).as_str(), format_ratio(5, 0).as_str()), ("0.33", "0.00"));
     }
 }

@@ -36,7 +36,7 @@ fn set_options_combine_as_in_redis() {
 }
 
 #[test]
-fn expiry_times_of_set_are_positive_and_fit() {
+fn set_rejects_expiry_times_that_are_not_positive_or_overflow() {
     let invalid = || Err(CommandError::text("ERR invalid expire time in 'set' command"));
     for text in ["ex 0", "ex -1", "px 0", "pxat -5", "ex 9223372036854775807", "px 9223372036854775807"] {
         assert_eq!(set(text), invalid(), "{text}");

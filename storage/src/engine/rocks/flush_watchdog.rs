@@ -72,21 +72,21 @@ mod tests {
         options.set_min_write_buffer_number_to_merge(8);
         options.set_max_write_buffer_number(16);
         let db = DB::open(&options, dir.path()).unwrap();
-        let waiting = || int_property(&db, properties::NUM_IMMUTABLE_MEM_TABLE);
+        let unflushed = || int_property(&db, properties::NUM_IMMUTABLE_MEM_TABLE);
         for key in 0_u32.. {
             db.put(key.to_be_bytes(), [0; 1 << 10]).unwrap();
-            if waiting() == 2 {
+            if unflushed() == 2 {
                 break;
             }
         }
         assert!(is_flush_lost(&db));
         let started = Instant::now();
         with_flush_watchdog(&db, || {
-            while waiting() > 0 {
+            while unflushed() > 0 {
                 assert!(
                     started.elapsed() < Duration::from_secs(60),
                     "{} memtables are still unflushed",
-                    waiting()
+                    unflushed()
                 );
                 thread::sleep(Duration::from_millis(1));
             }

@@ -54,7 +54,7 @@ mod tests {
     }
 
     /// All entries, iterated forward and backward.
-    fn both_ways(db: &DB) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
+    fn forward_and_backward(db: &DB) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
         let mut iterator = db.raw_iterator();
         let mut forward = Vec::new();
         iterator.seek_to_first();
@@ -124,7 +124,7 @@ mod tests {
                 }
             }
             let all: Vec<_> = model.clone().into_iter().collect();
-            prop_assert_eq!(both_ways(&db), [all.clone(), all]);
+            prop_assert_eq!(forward_and_backward(&db), [all.clone(), all]);
             let owned = |(key, value): (&Vec<u8>, &Vec<u8>)| (key.clone(), value.clone());
             let mut iterator = db.raw_iterator();
             for probe in writes.iter().map(|(key, _)| key).chain(&probes) {
@@ -167,7 +167,7 @@ mod tests {
                 || -> Vec<u32> { written.iter().map(|count| count.load(Ordering::Acquire)).collect() };
             loop {
                 let before = counts();
-                let [forward, backward] = both_ways(&db);
+                let [forward, backward] = forward_and_backward(&db);
                 assert!(forward.is_sorted_by(|a, b| a.0 < b.0));
                 assert!(
                     forward.len() >= before.iter().sum::<u32>() as usize,
@@ -190,7 +190,7 @@ mod tests {
             .collect();
         expected.sort();
         expected.dedup();
-        let found: Vec<_> = both_ways(&db)[0].iter().map(|(key, _)| key.clone()).collect();
+        let found: Vec<_> = forward_and_backward(&db)[0].iter().map(|(key, _)| key.clone()).collect();
         assert!(found == expected, "{} of {}", found.len(), expected.len());
     }
 }

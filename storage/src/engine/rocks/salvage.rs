@@ -24,7 +24,7 @@ use super::flush_watchdog::with_flush_watchdog;
 use super::swap::{self, SCRATCH};
 use super::{RocksEngine, family, int_property, path_error, storage_error};
 use crate::batch::Batch;
-use crate::encode::{PREFIX_BYTES, decode_row_key, decode_row_value, put_expiry_key, row_of};
+use crate::encode::{PREFIX_BYTES, assemble_row, decode_row_key, decode_row_value, put_expiry_key};
 use crate::engine::{Engine, FinishSalvage};
 use crate::error::StorageError;
 use crate::family::Family;
@@ -68,13 +68,15 @@ impl RocksEngine {
         source.set_options(&[("disable_auto_compactions", "true")]).map_err(storage_error)?;
         // Retain the log files until they have been replayed.
         source.disable_file_deletions().map_err(storage_error)?;
-        let still_open = Arc::downgrade(&source);
+        let weak_source = Arc::downgrade(&source);
         let result = self.copy(source, has_replicas).and_then(|(copy, gaps)| {
             let mut copy = Some(copy);
-            finish(&gaps, &mut |last| copy.take().map_or(Ok(()), |copy| self.install_copy(copy, last)))
+            finish(&gaps, &mut |final_batch| {
+                copy.take().map_or(Ok(()), |copy| self.install_copy(copy, final_batch))
+            })
         });
         // If this cleanup fails, the next process completes it.
-        if let Some(source) = still_open.upgrade() {
+        if let Some(source) = weak_source.upgrade() {
             let _ = source.enable_file_deletions();
         }
         let _ = swap::remove_scratch(&self.dir);
@@ -109,11 +111,11 @@ impl RocksEngine {
     }
 
     /// Writes `final_batch` to `copy`, and replaces the database with the copy. Blocks reads and writes.
-    fn install_copy(&self, mut copy: SalvageCopy, last: &mut Batch) -> Result<(), StorageError> {
+    fn install_copy(&self, mut copy: SalvageCopy, final_batch: &mut Batch) -> Result<(), StorageError> {
         let mut open = self.open.write();
         copy.replay_log()?;
         copy.target
-            .write_opt(WriteBatch::from_data(last.encoded()), &self.synced_write)
+            .write_opt(WriteBatch::from_data(final_batch.encoded()), &self.synced_write)
             .map_err(storage_error)?;
         drop(copy);
         self.close(&mut open);
@@ -130,12 +132,12 @@ impl RocksEngine {
 
 impl SalvageCopy {
     /// Copies all of `column_family`, or fails.
-    fn copy_family(&self, which: Family) -> Result<(), StorageError> {
-        let mut entries = self.source.raw_iterator_cf(&family(&self.source, which)?);
+    fn copy_family(&self, column_family: Family) -> Result<(), StorageError> {
+        let mut entries = self.source.raw_iterator_cf(&family(&self.source, column_family)?);
         let mut batch = Batch::default();
         entries.seek_to_first();
         while let Some((key, value)) = entries.item() {
-            batch.put(which, key, value);
+            batch.put(column_family, key, value);
             self.write(&mut batch, BATCH_BYTES)?;
             entries.next();
         }
@@ -146,7 +148,7 @@ impl SalvageCopy {
     /// Copies the readable rows of `from` in `range`, with their expiry index entries. Returns the gaps.
     fn copy_rows(&self, from: &DB, range: PrefixRange) -> Result<Vec<PrefixRange>, StorageError> {
         let mut batch = Batch::default();
-        let gaps = each_readable(from, range, |key, value| {
+        let gaps = for_each_readable_row(from, range, |key, value| {
             batch.put(Family::Rows, key, value);
             if let Some(entry) = expiry_entry(key, value) {
                 batch.put(Family::Expiry, &entry, &[]);
@@ -167,7 +169,9 @@ impl SalvageCopy {
 
     /// Flushes the copy, so that opening it has little log to recover.
     fn flush(&self) -> Result<(), StorageError> {
-        let flush = |which| self.target.flush_cf(&family(&self.target, which)?).map_err(storage_error);
+        let flush = |column_family| {
+            self.target.flush_cf(&family(&self.target, column_family)?).map_err(storage_error)
+        };
         with_flush_watchdog(&self.target, || Family::ALL.into_iter().try_for_each(flush))
     }
 
@@ -215,9 +219,9 @@ fn open_repaired_checkpoint(db: &DB, dir: &Path) -> Result<DB, StorageError> {
 
 /// The row's key in the expiry index, if it needs an entry.
 fn expiry_entry(row_key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
-    let (parts, value) = (decode_row_key(row_key).ok()?, decode_row_value(value).ok()?);
-    let key = KeyRef::at(parts.db, parts.key, u64::from(parts.prefix) << 32);
-    let row = row_of(key, &parts, &value);
+    let (decoded_key, value) = (decode_row_key(row_key).ok()?, decode_row_value(value).ok()?);
+    let key = KeyRef::at(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
+    let row = assemble_row(key, &decoded_key, &value);
     let mut entry = Vec::new();
     put_expiry_key(&mut entry, row.due_at()?, &row);
     Some(entry)
@@ -225,7 +229,7 @@ fn expiry_entry(row_key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
 
 /// Visits every readable row in `range`. Returns the gaps: ranges that cover the prefixes of all unreadable
 /// rows. Keys with the first prefix of a gap may have been visited partly.
-fn each_readable(
+fn for_each_readable_row(
     db: &DB,
     range: PrefixRange,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
@@ -259,13 +263,13 @@ fn end_of_gap(db: &DB, at: u64) -> Result<u64, StorageError> {
         width *= 2;
     }
     // The gap ends within the last doubling: binary search there.
-    let (mut within, mut end) = (at + width / 2, (at + width).min(PREFIX_END));
-    while end - within > 1 {
-        let middle = within.midpoint(end);
+    let (mut unreadable, mut end) = (at + width / 2, (at + width).min(PREFIX_END));
+    while end - unreadable > 1 {
+        let middle = unreadable.midpoint(end);
         if is_readable(middle)? {
             end = middle;
         } else {
-            within = middle;
+            unreadable = middle;
         }
     }
     Ok(end)

@@ -78,12 +78,12 @@ fn sync(dir: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn names(dir: &Path) -> Vec<(String, Vec<u8>)> {
+    fn files_with_content(dir: &Path) -> Vec<(String, Vec<u8>)> {
         let name = |file: &PathBuf| file.file_name().unwrap().to_string_lossy().into_owned();
-        let mut names: Vec<_> =
+        let mut files_with_content: Vec<_> =
             files(dir).unwrap().iter().map(|file| (name(file), fs::read(file).unwrap())).collect();
-        names.sort();
-        names
+        files_with_content.sort();
+        files_with_content
     }
 
     /// A crash may leave any step partly done.
@@ -101,7 +101,7 @@ mod tests {
             }
             complete_pending(dir.path()).unwrap();
             assert_eq!(
-                names(dir.path()),
+                files_with_content(dir.path()),
                 new.map(|name| (name.to_string(), b"new".to_vec())),
                 "{removed} {moved}"
             );
@@ -117,7 +117,7 @@ mod tests {
         complete_pending(dir.path()).unwrap();
         remove_scratch(dir.path()).unwrap();
         remove_scratch(dir.path()).unwrap();
-        assert_eq!(names(dir.path()), [("1".to_string(), b"old".to_vec())]);
+        assert_eq!(files_with_content(dir.path()), [("1".to_string(), b"old".to_vec())]);
         assert!(!dir.path().join(SCRATCH).exists());
     }
 }

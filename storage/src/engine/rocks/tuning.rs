@@ -34,7 +34,7 @@ pub(super) const FLUSHES_WAITING_MAX: usize = 3;
 /// filter per file.
 const LEVEL0_FILES: [i32; 3] = [8, 24, 48];
 /// The fraction of a memtable used for its Bloom filter: about 20 bits per 100-byte row.
-const MEMTABLE_BLOOM_SHARE: f64 = 0.02;
+const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 /// An expiry index file is compacted if `DELETIONS_WINDOW` consecutive entries include `DELETIONS_TRIGGER`
 /// deletions.
 const DELETIONS_WINDOW: usize = 4_096;
@@ -76,7 +76,7 @@ impl Tuning {
         match name {
             _ if name == Family::Rows.name() => self.rows(),
             _ if name == Family::Expiry.name() => self.expiry(),
-            _ => self.small(),
+            _ => self.rarely_written(),
         }
     }
 
@@ -97,7 +97,7 @@ impl Tuning {
         // per key. So a prefix filter works like a whole-key filter, without a callback into Rust.
         options.set_prefix_extractor(SliceTransform::create_fixed_prefix(PREFIX_BYTES));
         // Most first accesses to a key find it absent. The filter saves them the scan of a bucket.
-        options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_SHARE);
+        options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
         options.set_compaction_filter_factory(FilterFactory(self.flush_versions.clone()));
         options
     }
@@ -106,12 +106,12 @@ impl Tuning {
     /// Every pass must skip the deleted entries until they are compacted, so files with dense deletions are
     /// compacted early.
     fn expiry(&self) -> Options {
-        let mut options = self.small();
+        let mut options = self.rarely_written();
         options.add_compact_on_deletion_collector_factory(DELETIONS_WINDOW, DELETIONS_TRIGGER, 0.0);
         options
     }
 
-    fn small(&self) -> Options {
+    fn rarely_written(&self) -> Options {
         let mut options = self.common(Options::default());
         options.set_write_buffer_size(SMALL_MEMTABLE_BYTES);
         options

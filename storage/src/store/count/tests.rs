@@ -38,11 +38,11 @@ fn delete(store: &Store, keys: std::ops::Range<u64>, hlc: u64) {
     commit(store, keys, hlc, Cell::Register, Body::Tombstone);
 }
 
-fn read(store: &Store, key: u64) -> bool {
+fn exists(store: &Store, key: u64) -> bool {
     !store.read(KeyRef::new(0, &key.to_be_bytes())).unwrap().is_absent()
 }
 
-fn keys(store: &Store) -> u64 {
+fn key_count(store: &Store) -> u64 {
     store.count_keys(&SlotSet::all(), NOW).unwrap().iter().map(|count| count.keys).sum()
 }
 
@@ -58,9 +58,9 @@ fn cached_keys_are_counted_without_reading_a_row() {
     let counter = Body::Counter { base: Version::ZERO, sum: 1 };
     (3_000..3_500).for_each(|key| commit(&store, one(key), 2, Cell::Counter { actor: 7 }, counter));
     (0..1_000).for_each(|key| delete(&store, one(key), 3));
-    assert_eq!(keys(&store), 2_500);
+    assert_eq!(key_count(&store), 2_500);
     (1_000..3_500).for_each(|key| delete(&store, one(key), 4));
-    assert_eq!(keys(&store), 0);
+    assert_eq!(key_count(&store), 0);
     assert_eq!(disk.rows_read(), reads);
 }
 
@@ -77,7 +77,7 @@ fn a_slot_counted_while_the_clock_was_ahead_is_counted_again() {
     let key = KeyRef::new(0, b"expiring");
     batch.push(&Row { key, cell: Cell::Register, version: version(2), expiry, body: Body::Value(b"v") });
     store.commit(&mut batch).unwrap();
-    assert_eq!(keys(&store), 2);
+    assert_eq!(key_count(&store), 2);
 }
 
 /// Rows may arrive in any order: here a counter based on the second tombstone arrives before that tombstone.
@@ -87,12 +87,12 @@ fn a_counter_is_not_counted_until_its_base_register_arrives() {
     let add = |base, hlc| {
         let counter = Body::Counter { base: version(base), sum: 1 };
         commit(&store, 0..1, hlc, Cell::Counter { actor: 7 }, counter);
-        keys(&store)
+        key_count(&store)
     };
     delete(&store, 0..1, 1);
     assert_eq!((add(1, 2), add(3, 4)), (1, 0));
     delete(&store, 0..1, 3);
-    assert_eq!(keys(&store), 1);
+    assert_eq!(key_count(&store), 1);
 }
 
 #[test]
@@ -104,10 +104,10 @@ fn a_flush_leaves_nothing_to_count() {
     set(&store, 0..3_000, 2);
     let reads = disk.rows_read();
     store.set_flush_versions(&[version(3)]).unwrap();
-    assert_eq!(keys(&store), 0);
+    assert_eq!(key_count(&store), 0);
     assert_eq!(disk.rows_read(), reads);
     set(&store, 0..3, 4);
-    assert_eq!(keys(&store), 3);
+    assert_eq!(key_count(&store), 3);
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn keys_newer_than_a_flush_are_still_counted() {
     // This flush leaves nothing in the other database.
     store.set_flush_versions(&[Version::ZERO, version(20)]).unwrap();
     while store.recount_step(NOW, 10).unwrap() {}
-    assert_eq!(keys(&store), 10);
+    assert_eq!(key_count(&store), 10);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn estimated_counts_become_exact_incrementally() {
         steps += 1;
     }
     assert!((2..=6).contains(&steps), "{steps}");
-    assert_eq!(keys(&store), 300);
+    assert_eq!(key_count(&store), 300);
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn the_key_filter_of_a_new_store_identifies_absent_keys() {
     let store = Store::in_memory();
     assert!(store.is_key_filter_complete() && !store.recount_step(NOW, 1).unwrap());
     set(&store, 0..100, 1);
-    assert!((0..100).all(|key| read(&store, key)) && !(100..400).any(|key| read(&store, key)));
+    assert!((0..100).all(|key| exists(&store, key)) && !(100..400).any(|key| exists(&store, key)));
     let stats = store.stats();
     assert!(stats.cache_absent > 290, "{stats:?}");
     assert_eq!(stats.cache_absent + stats.cache_misses, 300);
@@ -151,7 +151,7 @@ fn the_key_filter_of_a_new_store_identifies_absent_keys() {
 fn first_row_of_a_key_is_cached_whatever_its_cell() {
     let store = Store::in_memory();
     commit(&store, 0..10, 1, Cell::Counter { actor: 7 }, Body::Counter { base: Version::ZERO, sum: 1 });
-    assert!((0..10).all(|key| read(&store, key)));
+    assert!((0..10).all(|key| exists(&store, key)));
     assert_eq!(store.stats().cache_hits, 10, "{:?}", store.stats());
 }
 
@@ -160,7 +160,7 @@ fn a_reopened_store_rebuilds_its_counts_and_key_filter_incrementally() {
     let disk = MemoryDisk::new();
     set(&open(&disk, 8 << 20), 0..100, 1);
     let store = open(&disk, 8 << 20);
-    assert!(!store.is_key_filter_complete() && !read(&store, 200));
+    assert!(!store.is_key_filter_complete() && !exists(&store, 200));
     assert_eq!(store.stats().cache_absent, 0);
     // Write a key during the recount, before or after the scan's position.
     let mut steps = 1;
@@ -170,13 +170,13 @@ fn a_reopened_store_rebuilds_its_counts_and_key_filter_incrementally() {
     }
     assert!((10..=40).contains(&steps), "{steps}");
     assert!(store.is_key_filter_complete());
-    assert!((0..100).all(|key| read(&store, key)) && (1_001..1_000 + steps).all(|key| read(&store, key)));
-    assert!(!(200..300).any(|key| read(&store, key)));
+    assert!((0..100).all(|key| exists(&store, key)) && (1_001..1_000 + steps).all(|key| exists(&store, key)));
+    assert!(!(200..300).any(|key| exists(&store, key)));
     assert!(store.stats().cache_absent > 90);
-    assert_eq!(keys(&store), 99 + steps);
+    assert_eq!(key_count(&store), 99 + steps);
     store.invalidate_key_counts();
     assert!(!store.is_key_filter_complete() && store.recount_step(NOW, 1).unwrap());
-    assert_eq!(keys(&store), 99 + steps);
+    assert_eq!(key_count(&store), 99 + steps);
 }
 
 #[test]
@@ -188,8 +188,8 @@ fn the_key_filter_stays_incomplete_if_there_are_too_many_keys() {
         let store = open(&disk, row_cache_bytes);
         while store.recount_step(NOW, 100).unwrap() {}
         assert_eq!(store.is_key_filter_complete(), is_filter_complete);
-        assert!((0..500).all(|key| read(&store, key)) && !(500..900).any(|key| read(&store, key)));
-        assert_eq!(keys(&store), 500, "the remaining slots are counted on demand");
+        assert!((0..500).all(|key| exists(&store, key)) && !(500..900).any(|key| exists(&store, key)));
+        assert_eq!(key_count(&store), 500, "the remaining slots are counted on demand");
     }
 }
 

@@ -38,9 +38,9 @@ fn slot() -> Slot {
 fn check(store: &Store, steps: &[Step]) {
     for key in [KEYS[0], KEYS[2]] {
         let range = PrefixRange::of_slot(KeyRef::new(0, key).slot());
-        let sum = store.range_digests(&[range]).unwrap()[0];
+        let digest = store.range_digests(&[range]).unwrap()[0];
         let expected = hashing::digest_of(store.engine.as_ref(), &store.visibility(), range).unwrap();
-        assert_eq!(sum, expected, "after {steps:?}");
+        assert_eq!(digest, expected, "after {steps:?}");
     }
 }
 
@@ -60,9 +60,9 @@ enum Step {
 struct World<'a> {
     store: &'a Store,
     commits: Vec<(Batch, Option<PendingMarks<'a>>)>,
-    wanted: Vec<(Slot, SegmentMask)>,
-    ended: u64,
-    hashed: Option<Hashed>,
+    segments: Vec<(Slot, SegmentMask)>,
+    ended_generation: u64,
+    hashed: Option<HashedSegments>,
 }
 
 impl<'a> World<'a> {
@@ -73,7 +73,7 @@ impl<'a> World<'a> {
             batch.push(&row(KEYS[commit + 2], 10));
             (batch, None)
         });
-        World { store, commits: commits.into(), wanted: Vec::new(), ended: 0, hashed: None }
+        World { store, commits: commits.into(), segments: Vec::new(), ended_generation: 0, hashed: None }
     }
 
     /// Executes a step. Returns `false` if the thread would have to wait for another thread.
@@ -81,26 +81,26 @@ impl<'a> World<'a> {
         let marks = &self.store.tree.marks;
         match step {
             Step::Begin(commit) => {
-                let (batch, marking) = &mut self.commits[commit];
-                *marking = Some(self.store.tree.begin(batch));
+                let (batch, pending_marks) = &mut self.commits[commit];
+                *pending_marks = Some(self.store.tree.begin(batch));
             }
             Step::Write(commit) => {
                 self.store.engine.write(self.commits[commit].0.encoded(), false).unwrap();
             }
-            Step::Done(commit) => drop(self.commits[commit].1.take().unwrap().written()),
+            Step::Done(commit) => drop(self.commits[commit].1.take().unwrap().confirm_written()),
             Step::EndGeneration => {
-                self.wanted = self.store.dirty_segments(&[PrefixRange::ALL]);
-                self.ended = marks.end_generation(&self.wanted);
+                self.segments = self.store.dirty_segments(&[PrefixRange::ALL]);
+                self.ended_generation = marks.end_generation(&self.segments);
             }
-            Step::CarryOver if !marks.is_drained(self.ended) => return false,
-            Step::CarryOver => marks.carry_over(self.ended, &self.wanted),
-            Step::Hash => self.hashed = Some(self.store.hash_taken(&self.wanted).unwrap()),
+            Step::CarryOver if !marks.is_drained(self.ended_generation) => return false,
+            Step::CarryOver => marks.carry_over(self.ended_generation, &self.segments),
+            Step::Hash => self.hashed = Some(self.store.hash_segments(&self.segments).unwrap()),
             Step::DeleteMarks => {
                 let batch = &mut self.hashed.as_mut().unwrap().batch;
-                self.store.delete_marks(&self.wanted, self.ended, batch).unwrap();
+                self.store.delete_marks(&self.segments, self.ended_generation, batch).unwrap();
             }
             Step::Store => {
-                assert!(self.store.store_digests(&self.wanted, self.hashed.take().unwrap()).unwrap());
+                assert!(self.store.store_digests(&self.segments, self.hashed.take().unwrap()).unwrap());
             }
         }
         true
@@ -126,7 +126,7 @@ fn interleavings(threads: &[&[Step]]) -> Vec<Vec<Step>> {
 }
 
 /// A disk on which the first segment is hashed and the second is dirty.
-fn disk_before() -> MemoryDisk {
+fn initial_disk() -> MemoryDisk {
     let disk = MemoryDisk::new();
     let store = open(&disk);
     for key in KEYS {
@@ -145,7 +145,7 @@ fn disk_before() -> MemoryDisk {
 /// Runs `steps` on a new disk, simulates a power failure that keeps `surviving` unsynced batches, and checks
 /// the result. Returns the number of unsynced batches, or `None` if this interleaving would block.
 fn run(steps: &[Step], surviving: Option<usize>) -> Option<usize> {
-    let disk = disk_before();
+    let disk = initial_disk();
     let store = open(&disk);
     let mut world = World::new(&store);
     for step in steps {
@@ -171,7 +171,7 @@ fn no_interleaving_or_crash_makes_the_tree_miss_a_row() {
     let commit = |commit| [Step::Begin(commit), Step::Write(commit), Step::Done(commit)];
     let hash = [Step::EndGeneration, Step::CarryOver, Step::Hash, Step::DeleteMarks, Step::Store];
     let (first, second) = (commit(0), commit(1));
-    let (mut ran, mut crashes) = (0, 0);
+    let (mut orders_run, mut crashes) = (0, 0);
     let mut prefixes_seen = std::collections::HashSet::new();
     let position_of = |order: &[Step], step| order.iter().position(|other| *other == step);
     for order in interleavings(&[&first, &second, &hash]) {
@@ -182,7 +182,7 @@ fn no_interleaving_or_crash_makes_the_tree_miss_a_row() {
         if run(&order, None).is_none() {
             continue;
         }
-        ran += 1;
+        orders_run += 1;
         for end in 1..=order.len() {
             let is_write = matches!(order[end - 1], Step::Write(_) | Step::Store);
             if !is_write || !prefixes_seen.insert(format!("{:?}", &order[..end])) {
@@ -195,7 +195,7 @@ fn no_interleaving_or_crash_makes_the_tree_miss_a_row() {
             crashes += batches + 1;
         }
     }
-    assert!(ran > 500 && crashes > 1_500, "{ran} orders, {crashes} crashes");
+    assert!(orders_run > 500 && crashes > 1_500, "{orders_run} orders, {crashes} crashes");
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn generation_ends_only_after_its_commits() {
     let store = Store::in_memory();
     let mut batch = store.batch();
     batch.push(&row(KEYS[0], 1));
-    let marking = store.tree.begin(&mut batch);
+    let pending_marks = store.tree.begin(&mut batch);
     let is_taken = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -214,11 +214,11 @@ fn generation_ends_only_after_its_commits() {
         assert!(!is_taken.load(Ordering::SeqCst));
         // A commit of the next generation does not delay it.
         let later = store.tree.begin(&mut store.batch());
-        marking.written();
+        pending_marks.confirm_written();
         while !is_taken.load(Ordering::SeqCst) {
             std::thread::yield_now();
         }
-        later.written();
+        later.confirm_written();
     });
     assert_eq!(store.tree.marks.count(), 1, "the commit's dirty mark is carried over");
 }
@@ -231,13 +231,13 @@ fn a_flush_during_hashing_makes_the_slot_dirty_again() {
         batch.push(&row(key, 5));
         store.commit(&mut batch).unwrap();
     }
-    let wanted = store.dirty_segments(&[PrefixRange::ALL]);
-    let ended = store.tree.marks.take(&wanted);
-    let mut hashed = store.hash_taken(&wanted).unwrap();
-    store.delete_marks(&wanted, ended, &mut hashed.batch).unwrap();
+    let segments = store.dirty_segments(&[PrefixRange::ALL]);
+    let ended_generation = store.tree.marks.take(&segments);
+    let mut hashed = store.hash_segments(&segments).unwrap();
+    store.delete_marks(&segments, ended_generation, &mut hashed.batch).unwrap();
     store.set_flush_versions(&[Version { hlc: Hlc(7), node: 1 }]).unwrap();
-    assert!(!store.store_digests(&wanted, hashed).unwrap());
-    store.tree.marks.set(wanted);
+    assert!(!store.store_digests(&segments, hashed).unwrap());
+    store.tree.marks.set(segments);
     check(&store, &[]);
     assert_eq!(store.range_digests(&[PrefixRange::ALL]).unwrap(), [RangeDigest::default()]);
 }
@@ -248,7 +248,7 @@ fn corrupt_tree_entries_are_rebuilt() {
     let range = PrefixRange::of_slot(slot());
     let half = PrefixRange { end: (range.from + range.end) / 2 + 1, ..range };
     let corruptions: [fn(&mut Batch); 4] = [
-        |batch| batch.put(Family::Tree, &head_key(slot()), b"\xff"),
+        |batch| batch.put(Family::Tree, &root_key(slot()), b"\xff"),
         |batch| batch.put(Family::Tree, &leaves_key(slot()), b"\x01"),
         |batch| batch.delete(Family::Tree, &leaves_key(slot())),
         |batch| batch.put_meta("storage.tree", b"\xffwhat is this"),

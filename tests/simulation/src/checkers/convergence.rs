@@ -3,7 +3,7 @@
 
 use gyre_storage::{Body, Cell, ElementId, KeyRef, Record, UnixMillis};
 
-use super::quorum::count;
+use super::quorum::counter_value;
 use super::{Checkers, Verdict, ensure};
 use crate::environment::Env;
 use crate::history::{Key, KeyKind};
@@ -41,31 +41,31 @@ impl Checkers {
             checker.acknowledged.version
         );
         if checker.kind == KeyKind::Counter {
-            let value = count(record).unwrap_or(i64::MIN);
+            let value = counter_value(record).unwrap_or(i64::MIN);
             ensure!(
-                (checker.acknowledged.count..=checker.requested).contains(&value),
+                (checker.acknowledged.counter_value..=checker.requested_sum).contains(&value),
                 "counter {key} ended as {value}; {} was acknowledged, {} was requested",
-                checker.acknowledged.count,
-                checker.requested
+                checker.acknowledged.counter_value,
+                checker.requested_sum
             );
         }
         Ok(())
     }
 
     /// Compares the replicas of every key.
-    pub(crate) fn convergence(&self, keys: &[Key], nodes: &[Node], env: &Env) -> ConvergenceCounts {
-        let mut convergence = ConvergenceCounts::default();
+    pub(crate) fn count_converged_keys(&self, keys: &[Key], nodes: &[Node], env: &Env) -> ConvergenceCounts {
+        let mut counts = ConvergenceCounts::default();
         for (index, key) in keys.iter().enumerate() {
-            match self.check_equal(index, key, nodes, env) {
-                Ok(()) => convergence.equal += 1,
-                Err(_) => convergence.different += 1,
+            match self.check_replicas_equal(index, key, nodes, env) {
+                Ok(()) => counts.equal += 1,
+                Err(_) => counts.different += 1,
             }
         }
-        convergence
+        counts
     }
 
     /// Checks that all replicas of `key` hold equivalent records.
-    pub(crate) fn check_equal(&self, index: usize, key: &Key, nodes: &[Node], env: &Env) -> Verdict {
+    pub(crate) fn check_replicas_equal(&self, index: usize, key: &Key, nodes: &[Node], env: &Env) -> Verdict {
         let gc_watermark = env.gc_watermark(key.key_ref().slot());
         let mut first: Option<(usize, Record)> = None;
         for &node in &self.key(index).replicas {

@@ -32,7 +32,7 @@ pub(crate) struct ElementLowerBound {
 
 impl ElementLowerBound {
     /// Keeps only the additions and removals that at least `count` of `records` reflect.
-    fn retain(&mut self, records: &[&Record], count: usize, element_ids: &ElementIds) {
+    fn retain_replicated(&mut self, records: &[&Record], count: usize, element_ids: &ElementIds) {
         let is_replicated = |has_seen: &dyn Fn(&Record) -> bool| {
             records.iter().filter(|record| has_seen(record)).count() >= count
         };
@@ -61,7 +61,7 @@ pub(crate) struct ElementChecker {
     /// Members that were popped at consistency levels that guarantee at-most-once delivery.
     delivered: BTreeSet<u64>,
     /// Index `h - 1` holds the operations that at least h replicas have applied.
-    by_holders: Vec<ElementLowerBound>,
+    by_holder_count: Vec<ElementLowerBound>,
     /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: ElementLowerBound,
     /// Operations that at least two nodes had stored when they were acknowledged.
@@ -77,7 +77,7 @@ impl ElementChecker {
             removal_requested: BTreeSet::new(),
             pops_in_doubt: BTreeSet::new(),
             delivered: BTreeSet::new(),
-            by_holders: vec![ElementLowerBound::default(); replicas],
+            by_holder_count: vec![ElementLowerBound::default(); replicas],
             acknowledged: ElementLowerBound::default(),
             durable: ElementLowerBound::default(),
             on_two_nodes: ElementLowerBound::default(),
@@ -93,7 +93,7 @@ impl ElementChecker {
     pub(crate) fn begin(&mut self, operation: &Operation) {
         match operation.action {
             Action::AddMember | Action::Push { .. } => drop(self.requested.insert(operation.tag.0)),
-            Action::RemoveMember { of } => drop(self.removal_requested.insert(of.0)),
+            Action::RemoveMember { added_by } => drop(self.removal_requested.insert(added_by.0)),
             Action::Pop { .. } => drop(self.pops_in_doubt.insert(operation.tag.0)),
             _ => {}
         }
@@ -101,23 +101,28 @@ impl ElementChecker {
 
     /// Records that an operation has ended.
     pub(crate) fn end(&mut self, operation: &Operation) {
-        if operation.end != OperationStatus::TimedOut {
+        if operation.status != OperationStatus::TimedOut {
             self.pops_in_doubt.remove(&operation.tag.0);
         }
     }
 
     /// The lower bound for a read of `needed` replicas.
-    pub(crate) fn lower_bound(&self, needed: usize) -> ElementLowerBound {
-        let holders = self.by_holders.len().checked_sub(needed);
-        holders.and_then(|at| self.by_holders.get(at)).cloned().unwrap_or_default()
+    pub(crate) fn lower_bound(&self, replicas_needed: usize) -> ElementLowerBound {
+        let index = self.by_holder_count.len().checked_sub(replicas_needed);
+        index.and_then(|at| self.by_holder_count.get(at)).cloned().unwrap_or_default()
     }
 
     /// Checks that a completed read may return `record`. If later operations may rely on the read, `holders`
     /// replicas now hold its result.
-    pub(crate) fn read(&mut self, operation: &Operation, record: &Record, holders: Option<usize>) -> Verdict {
+    pub(crate) fn check_read(
+        &mut self,
+        operation: &Operation,
+        record: &Record,
+        holder_count: Option<usize>,
+    ) -> Verdict {
         let visible = self.members(record).map_err(|message| format!("{message}\n{operation}"))?;
         self.check_visible(operation, &visible)?;
-        for lower_bound in self.by_holders.iter_mut().take(holders.unwrap_or_default()) {
+        for lower_bound in self.by_holder_count.iter_mut().take(holder_count.unwrap_or_default()) {
             lower_bound.added.extend(&visible);
         }
         Ok(())
@@ -125,16 +130,16 @@ impl ElementChecker {
 
     /// Records that a read-modify-write was acknowledged with `reply`, and that `holders` replicas have
     /// applied it.
-    pub(crate) fn acknowledge(
+    pub(crate) fn record_acknowledgment(
         &mut self,
         operation: &Operation,
         reply: &CollectionReply,
-        holders: usize,
+        holder_count: usize,
     ) -> Verdict {
         let (member, is_added) = match (operation.action, reply) {
             (Action::AddMember, CollectionReply::Integer(1))
             | (Action::Push { .. }, CollectionReply::Integer(1..)) => (operation.tag.0, true),
-            (Action::RemoveMember { of }, CollectionReply::Integer(1)) => (of.0, false),
+            (Action::RemoveMember { added_by }, CollectionReply::Integer(1)) => (added_by.0, false),
             (Action::RemoveMember { .. }, CollectionReply::Integer(0)) => return Ok(()),
             (Action::Pop { .. }, CollectionReply::Bytes(value)) => (self.check_pop(operation, value)?, false),
             (Action::Pop { .. }, CollectionReply::Nil) => {
@@ -154,10 +159,10 @@ impl ElementChecker {
             };
         };
         if operation.has_strict_quorum {
-            self.by_holders.iter_mut().take(holders).for_each(record_in);
+            self.by_holder_count.iter_mut().take(holder_count).for_each(record_in);
         }
         record_in(&mut self.acknowledged);
-        if holders >= 2 {
+        if holder_count >= 2 {
             record_in(&mut self.durable);
             record_in(&mut self.on_two_nodes);
         }
@@ -170,13 +175,13 @@ impl ElementChecker {
             .ok_or_else(|| format!("the pop returned the unknown value {value:?}\n{operation}"))?;
         self.removal_requested.insert(member);
         let is_resurrected =
-            operation.elements.as_ref().is_some_and(|lower_bound| lower_bound.removed.contains(&member));
+            operation.element_bound.as_ref().is_some_and(|lower_bound| lower_bound.removed.contains(&member));
         ensure!(
             !is_resurrected,
             "the pop returned member #{member}, which was removed before the pop started\n{operation}"
         );
         let levels = operation.levels;
-        let is_serial = operation.is_guarantee() && levels.read.min(levels.write) >= Consistency::Quorum;
+        let is_serial = operation.can_be_relied_on() && levels.read.min(levels.write) >= Consistency::Quorum;
         ensure!(
             !is_serial || self.delivered.insert(member),
             "member #{member} was popped twice\n{operation}"
@@ -191,7 +196,7 @@ impl ElementChecker {
 
     /// Handles data loss on a replica. `records` is now the state of each replica, and `node_records` that of
     /// every node.
-    pub(crate) fn rows_lost(
+    pub(crate) fn handle_data_loss(
         &mut self,
         records: &[Record],
         node_records: &[&Record],
@@ -199,10 +204,10 @@ impl ElementChecker {
         element_ids: &ElementIds,
     ) -> Verdict {
         self.delivered.clear();
-        for holders in 1..=self.by_holders.len() {
-            self.by_holders[holders - 1].retain(
+        for holder_count in 1..=self.by_holder_count.len() {
+            self.by_holder_count[holder_count - 1].retain_replicated(
                 &records.iter().collect::<Vec<&Record>>(),
-                holders,
+                holder_count,
                 element_ids,
             );
         }
@@ -219,9 +224,9 @@ impl ElementChecker {
                 format!("data loss on one node lost writes that two nodes had acknowledged: {message}")
             })?;
         }
-        self.acknowledged.retain(node_records, 1, element_ids);
-        self.durable.retain(node_records, 1, element_ids);
-        self.on_two_nodes.retain(node_records, 2, element_ids);
+        self.acknowledged.retain_replicated(node_records, 1, element_ids);
+        self.durable.retain_replicated(node_records, 1, element_ids);
+        self.on_two_nodes.retain_replicated(node_records, 2, element_ids);
         Ok(())
     }
 
@@ -242,7 +247,7 @@ impl ElementChecker {
 
     /// Checks that `visible` is a valid result, given the operation's lower bound.
     fn check_visible(&self, operation: &Operation, visible: &BTreeSet<u64>) -> Verdict {
-        let lower_bound = operation.elements.as_deref();
+        let lower_bound = operation.element_bound.as_deref();
         lower_bound
             .map_or(Ok(()), |lower_bound| self.check(visible, lower_bound))
             .map_err(|message| format!("{message}\n{operation}"))

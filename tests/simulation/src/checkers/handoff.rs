@@ -59,11 +59,11 @@ impl HandoffChecker {
     }
 
     /// Records that a hint will not be stored.
-    pub(crate) fn exempt(&mut self, key: usize, version: Version) {
+    pub(crate) fn exempt_row(&mut self, key: usize, version: Version) {
         self.exempt_rows.insert((key, version));
     }
 
-    pub(crate) fn stopped(&mut self, node: usize, now: Micros) {
+    pub(crate) fn record_stop(&mut self, node: usize, now: Micros) {
         self.stops.push((node, now));
     }
 
@@ -78,10 +78,13 @@ impl HandoffChecker {
     }
 
     /// Whether a hint for the row was requested but never stored.
-    fn is_unhinted(&self, key: usize, version: Version) -> bool {
+    fn is_hint_missing(&self, key: usize, version: Version) -> bool {
         let first = PendingHint { key, version, target: 0 };
-        let is_pending =
-            self.requested.range(first..).next().is_some_and(|p| (p.key, p.version) == (key, version));
+        let is_pending = self
+            .requested
+            .range(first..)
+            .next()
+            .is_some_and(|hint| (hint.key, hint.version) == (key, version));
         is_pending || self.exempt_rows.contains(&(key, version))
     }
 
@@ -90,7 +93,7 @@ impl HandoffChecker {
         let is_stopped = |&(node, at): &(usize, Micros)| {
             node_id(node).0 == version.node && (started_at..started_at + HINT_CREATION_TIME_MAX).contains(&at)
         };
-        self.is_unhinted(key, version)
+        self.is_hint_missing(key, version)
             || self.stops.iter().any(is_stopped)
             || self.lost_at.is_some_and(|at| at >= started_at)
     }
@@ -107,12 +110,12 @@ impl HandoffChecker {
             let node = node_id(node.index);
             let page = store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, false);
             for (db, name, record) in page.map_err(|error| error.to_string())?.entries {
-                let is_unhinted =
-                    Key::index_of(&name).is_some_and(|key| self.is_unhinted(key, record.newest_version()));
+                let is_hint_missing = Key::index_of(&name)
+                    .is_some_and(|key| self.is_hint_missing(key, record.newest_version()));
                 ensure!(
                     ring.is_replica(node, KeyRef::new(db, &name).slot())
                         || has_own_cell(&record, |other| is_same_process(actor.current(), other))
-                        || is_unhinted,
+                        || is_hint_missing,
                     "{} still stores {record:?} of {} as a fallback, although its hints were delivered",
                     node,
                     String::from_utf8_lossy(&name)
@@ -139,19 +142,25 @@ impl Checkers {
             let versions: Vec<Version> =
                 replicas.iter().map(|&node| nodes[node].stored_record(key.key_ref()).base()).collect();
             let newest = versions.iter().copied().max().unwrap_or_default();
-            let writer = history.writer(index, newest).filter(|writer| writer.end == OperationStatus::Done);
+            let writer =
+                history.writer(index, newest).filter(|writer| writer.status == OperationStatus::Done);
             let Some(started_at) = writer.and_then(|writer| writer.started_at) else { continue };
             if handoff.is_exempt(index, newest, started_at) {
                 continue;
             }
             checked += 1;
-            check_all(index, &versions, newest, replicas)?;
+            check_replicas_have_version(index, &versions, newest, replicas)?;
         }
         Ok(checked)
     }
 }
 
-fn check_all(key: usize, versions: &[Version], newest: Version, replicas: &[usize]) -> Verdict {
+fn check_replicas_have_version(
+    key: usize,
+    versions: &[Version],
+    newest: Version,
+    replicas: &[usize],
+) -> Verdict {
     for (version, node) in versions.iter().zip(replicas) {
         ensure!(
             *version == newest,

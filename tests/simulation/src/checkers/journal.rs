@@ -27,7 +27,7 @@ const LATE_WRITE_DELAY_MAX: Micros = 8 * SECOND;
 /// The journal entry of a row.
 #[derive(Clone, Copy, Debug)]
 struct JournalEntry {
-    content: u64,
+    content_hash: u64,
     expiry_ms: Option<u64>,
     is_tombstone: bool,
     is_sibling: bool,
@@ -52,7 +52,7 @@ struct KeyRows {
 pub(crate) struct Journal {
     keys: Vec<KeyRows>,
     /// For each node and key, the greatest version that the node has assigned or returned since it started.
-    known: BTreeMap<(usize, usize), Version>,
+    known_versions: BTreeMap<(usize, usize), Version>,
     /// For each node and key, the greatest version that the node has assigned and acknowledged, across
     /// restarts.
     acknowledged: BTreeMap<(usize, usize), Version>,
@@ -72,7 +72,7 @@ impl Journal {
     pub(crate) fn new(plan: &RunPlan) -> Journal {
         Journal {
             keys: std::iter::repeat_with(KeyRows::default).take(plan.keys.len()).collect(),
-            known: BTreeMap::new(),
+            known_versions: BTreeMap::new(),
             reserved: BTreeSet::new(),
             acknowledged: BTreeMap::new(),
             is_time_correct: plan.are_most_clocks_correct(),
@@ -90,7 +90,7 @@ impl Journal {
 
     /// Records that `node` has reserved `version` for the write, if any, that results from its current read
     /// of `key`.
-    pub(crate) fn reserved(&mut self, node: usize, key: KeyRef<'_>, version: Version) {
+    pub(crate) fn record_reservation(&mut self, node: usize, key: KeyRef<'_>, version: Version) {
         if let Some(key) = Key::index_of(key.key).filter(|_| version.node == node_id(node).0) {
             self.check_new_version(node, key, version);
             self.reserved.insert((key, version));
@@ -98,13 +98,13 @@ impl Journal {
     }
 
     fn check_new_version(&mut self, node: usize, key: usize, version: Version) {
-        let known = self.known.entry((node, key)).or_default();
-        let before = std::mem::replace(known, version.max(*known));
+        let greatest = self.known_versions.entry((node, key)).or_default();
+        let before = std::mem::replace(greatest, version.max(*greatest));
         if version <= before {
             let message = format!(
                 "node {node} assigned {version:?} to key {key} after it had assigned or returned {before:?}"
             );
-            self.violated(message);
+            self.record_violation(message);
         }
     }
 
@@ -112,20 +112,20 @@ impl Journal {
     /// known row for a repair. `latest_wall_ms` is the highest reading of the node's wall clock so far.
     pub(crate) fn record_sent(&mut self, row: &Row<'_>, node: usize, latest_wall_ms: u64, now: Micros) {
         let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush(row)) else { return };
-        let element_id = (row.cell, row.version);
-        if self.keys[key].rows.contains_key(&element_id) {
-            return self.received(row);
+        let id = (row.cell, row.version);
+        if self.keys[key].rows.contains_key(&id) {
+            return self.check_received(row);
         }
         let name = || String::from_utf8_lossy(row.key.key);
         if row.version.node != node_id(node).0 {
-            return self.violated(format!(
+            return self.record_violation(format!(
                 "node {node} created a row of {} with another node's version: {row:?}",
                 name()
             ));
         }
         let bound_ms = latest_wall_ms + CLOCK_DRIFT_MS_MAX + CLOCK_MARK_LEAD_MS;
         if self.is_time_correct && row.version.hlc.millis() > bound_ms {
-            return self.violated(format!(
+            return self.record_violation(format!(
                 "node {node} created {row:?}, but its clock allows at most {bound_ms} ms"
             ));
         }
@@ -134,25 +134,24 @@ impl Journal {
         }
         self.rows_created += 1;
         let rows = &mut self.keys[key];
-        rows.rows.insert(element_id, journal_entry(row));
+        rows.rows.insert(id, journal_entry(row));
         if let (Cell::Patch, Body::Value(patch)) = (row.cell, row.body) {
-            for PatchedElement { id: element_id, version, content } in
+            for PatchedElement { id, version, content } in
                 Patch::read(patch, row.version).expect("a sent patch is well-formed")
             {
-                let (cell, body) =
-                    (Cell::Element { id: element_id }, content.map_or(Body::Tombstone, Body::Value));
+                let (cell, body) = (Cell::Element { id }, content.map_or(Body::Tombstone, Body::Value));
                 rows.rows.insert((cell, version), journal_entry(&Row { cell, version, body, ..*row }));
             }
         }
         if let Some(tag) = writer_tag(row) {
-            let known = rows.versions_by_tag.get(&tag).copied();
-            rows.versions_by_tag.insert(tag, known.map_or(row.version, |known| known.min(row.version)));
+            let lowest = rows.versions_by_tag.get(&tag).copied();
+            rows.versions_by_tag.insert(tag, lowest.map_or(row.version, |lowest| lowest.min(row.version)));
             // GETEX converts a sibling into a register.
-            let is_first_execution = known.is_none() && !rows.dots.contains_key(&tag);
+            let is_first_execution = lowest.is_none() && !rows.dots.contains_key(&tag);
             let is_late =
                 self.in_doubt.get(&tag).is_some_and(|ended_at| ended_at + LATE_WRITE_DELAY_MAX < now);
             if is_first_execution && is_late && self.is_time_correct {
-                self.violated(format!(
+                self.record_violation(format!(
                     "node {node} executed #{tag} long after its client timed out: {row:?}"
                 ));
             }
@@ -171,7 +170,7 @@ impl Journal {
     }
 
     /// Records the version of a flush.
-    pub(crate) fn flushed(&mut self, flush_version: Version) {
+    pub(crate) fn record_flush(&mut self, flush_version: Version) {
         self.flush_versions.insert(flush_version);
     }
 
@@ -193,7 +192,7 @@ impl Journal {
     }
 
     /// Records that a node stores `row`. An element that is only proposed may end up with a different ID.
-    pub(crate) fn stored(&mut self, row: &Row<'_>) {
+    pub(crate) fn record_stored(&mut self, row: &Row<'_>) {
         let (Some(key), Cell::Patch, Body::Value(patch)) = (Key::index_of(row.key.key), row.cell, row.body)
         else {
             return;
@@ -207,17 +206,15 @@ impl Journal {
     }
 
     /// Checks a row that a replica receives against the journal.
-    pub(crate) fn received(&mut self, row: &Row<'_>) {
+    pub(crate) fn check_received(&mut self, row: &Row<'_>) {
         let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush(row)) else { return };
-        let journal_entry = self.keys[key].rows.get(&(row.cell, row.version));
-        let is_swept = |journal_entry: &JournalEntry| {
+        let entry = self.keys[key].rows.get(&(row.cell, row.version));
+        let is_swept = |entry: &JournalEntry| {
             matches!(row.body, Body::Tombstone)
-                && journal_entry.expiry_ms.is_some_and(|at| row.expiry == Some(UnixMillis(at)))
+                && entry.expiry_ms.is_some_and(|at| row.expiry == Some(UnixMillis(at)))
         };
-        if journal_entry
-            .is_none_or(|journal_entry| journal_entry.content != content(row) && !is_swept(journal_entry))
-        {
-            self.violated(format!(
+        if entry.is_none_or(|entry| entry.content_hash != content_hash(row) && !is_swept(entry)) {
+            self.record_violation(format!(
                 "found a row that no operation wrote: {row:?} of {}",
                 String::from_utf8_lossy(row.key.key)
             ));
@@ -234,16 +231,16 @@ impl Journal {
             values.get(&sibling.dot).is_some_and(|hash| sibling.is_swept || *hash == hash_of(sibling.value))
         };
         if !set.siblings().iter().all(is_known) {
-            self.violated(format!("found siblings that no operation wrote: {set:?} of {row:?}"));
+            self.record_violation(format!("found siblings that no operation wrote: {set:?} of {row:?}"));
         }
     }
 
     /// Records that `node` returned `record` to a client.
     pub(crate) fn record_returned(&mut self, key_ref: KeyRef<'_>, record: &Record, node: usize) {
         let Some(key) = Key::index_of(key_ref.key) else { return };
-        record.rows(key_ref).for_each(|row| self.received(&row));
-        let known = self.known.entry((node, key)).or_default();
-        *known = record.newest_version().max(*known);
+        record.rows(key_ref).for_each(|row| self.check_received(&row));
+        let greatest = self.known_versions.entry((node, key)).or_default();
+        *greatest = record.newest_version().max(*greatest);
     }
 
     /// Records the acknowledgment of a write to which `node` assigned `version`.
@@ -256,14 +253,14 @@ impl Journal {
 
     /// Records that a node has stopped. Rows that it returned to clients need not be in its store, but its
     /// future versions must exceed all that it has acknowledged.
-    pub(crate) fn stopped(&mut self, node: usize) {
-        self.known.retain(|(owner, _), _| *owner != node);
-        self.known.extend(self.acknowledged.iter().filter(|((owner, _), _)| *owner == node));
+    pub(crate) fn record_stop(&mut self, node: usize) {
+        self.known_versions.retain(|(owner, _), _| *owner != node);
+        self.known_versions.extend(self.acknowledged.iter().filter(|((owner, _), _)| *owner == node));
     }
 
     /// Records that a node has lost its unsynced data, which may include its clock mark.
-    pub(crate) fn clock_lost(&mut self, node: usize) {
-        self.known.retain(|(owner, _), _| *owner != node);
+    pub(crate) fn record_clock_mark_loss(&mut self, node: usize) {
+        self.known_versions.retain(|(owner, _), _| *owner != node);
         self.acknowledged.retain(|(owner, _), _| *owner != node);
     }
 
@@ -284,15 +281,15 @@ impl Journal {
 
     /// Whether the register row of `version`, or a later row, is a deletion at or below the given GC
     /// watermark, or is a sibling row that may have been deleted.
-    pub(crate) fn is_dead(&self, key: usize, version: Version, gc_watermark: Hlc) -> bool {
-        let is_deletion = |journal_entry: &JournalEntry| {
-            journal_entry.is_tombstone
-                || journal_entry.is_sibling
-                || journal_entry.expiry_ms.is_some_and(|at| at <= gc_watermark.millis())
+    pub(crate) fn is_purgeable(&self, key: usize, version: Version, gc_watermark: Hlc) -> bool {
+        let is_deletion = |entry: &JournalEntry| {
+            entry.is_tombstone
+                || entry.is_sibling
+                || entry.expiry_ms.is_some_and(|at| at <= gc_watermark.millis())
         };
         let rows = self.keys[key].rows.iter();
         let mut later = rows.filter(|((_, at), _)| *at >= version && at.hlc <= gc_watermark);
-        version.hlc <= gc_watermark && later.any(|(_, journal_entry)| is_deletion(journal_entry))
+        version.hlc <= gc_watermark && later.any(|(_, entry)| is_deletion(entry))
     }
 
     /// The number of rows created.
@@ -301,26 +298,26 @@ impl Journal {
     }
 
     /// Records an invariant violation on a node.
-    pub(crate) fn violated(&mut self, message: String) {
+    pub(crate) fn record_violation(&mut self, message: String) {
         self.violation.get_or_insert(message);
     }
 
     /// Takes the first violation.
-    pub(crate) fn violation(&mut self) -> Option<String> {
+    pub(crate) fn take_violation(&mut self) -> Option<String> {
         self.violation.take()
     }
 }
 
 fn journal_entry(row: &Row<'_>) -> JournalEntry {
     JournalEntry {
-        content: content(row),
+        content_hash: content_hash(row),
         expiry_ms: row.expiry.map(|at| at.0),
         is_tombstone: row.body == Body::Tombstone,
         is_sibling: matches!(row.cell, Cell::Siblings { .. }),
     }
 }
 
-fn content(row: &Row<'_>) -> u64 {
+fn content_hash(row: &Row<'_>) -> u64 {
     let expiry = row.expiry.map_or(0, |at| at.0 + 1);
     match row.body {
         Body::Tombstone => mix(1),
@@ -329,7 +326,10 @@ fn content(row: &Row<'_>) -> u64 {
         Body::Siblings { base, set } => {
             let set = SiblingSet::decode(set).expect("a sent sibling set is well-formed");
             let seen = set.seen().iter().map(|dot| (dot, 0));
-            let live = set.siblings().iter().map(|s| (s.dot, 1 + s.expiry.map_or(0, |at| at.0 + 1)));
+            let live = set
+                .siblings()
+                .iter()
+                .map(|sibling| (sibling.dot, 1 + sibling.expiry.map_or(0, |at| at.0 + 1)));
             seen.chain(live).fold(mix(4 ^ base.hlc.0) ^ base.node, |hash, (dot, detail)| {
                 mix(mix(mix(hash ^ dot.actor) ^ dot.event) ^ detail)
             })
@@ -358,8 +358,8 @@ fn writer_tag(row: &Row<'_>) -> Option<u64> {
         (Cell::Patch, Body::Value(patch)) => {
             let elements = Patch::read(patch, row.version)?
                 .into_iter()
-                .filter(|new| new.id.kind != ElementKind::Metadata);
-            let contents: Vec<&[u8]> = elements.filter_map(|new| new.content?.get(1..)).collect();
+                .filter(|element| element.id.kind != ElementKind::Metadata);
+            let contents: Vec<&[u8]> = elements.filter_map(|element| element.content?.get(1..)).collect();
             last_marker_tag(&contents.concat())
         }
         (_, Body::Value(value) | Body::ValueWithEncoding(_, value)) => last_marker_tag(value),

@@ -9,7 +9,7 @@ use gyre_storage::{ElementId, Record, Slot, UnixMillis, ValueView, Version};
 use super::elements::ElementChecker;
 use super::linearizability::LinearizabilityChecker;
 use super::order::OrderChecker;
-use super::quorum::{LowerBound, QuorumBounds, count};
+use super::quorum::{LowerBound, QuorumBounds, counter_value};
 use super::rmw::{LockChecker, LogChecker, SequenceChecker};
 use super::siblings::SiblingChecker;
 use super::{Verdict, ensure};
@@ -32,7 +32,7 @@ pub(crate) struct KeyChecker {
     /// The greatest version acknowledged at any level. The final state must not be older.
     pub(super) acknowledged: LowerBound,
     /// The greatest version that an acknowledged flush is known to have deleted, along with all older ones.
-    pub(super) flushed: Version,
+    pub(super) flush_version: Version,
     /// The greatest version that at least two nodes had stored when it was acknowledged.
     pub(super) durable: Version,
     /// Like `durable`, but excluding versions that one of the two nodes has since lost.
@@ -40,7 +40,7 @@ pub(crate) struct KeyChecker {
     /// The versions of acknowledged writes.
     pub(super) acknowledged_versions: Vec<Version>,
     /// The sum of all increments ever requested.
-    pub(super) requested: i64,
+    pub(super) requested_sum: i64,
     /// Whether all writes so far were at STRICT QUORUM or above, and no replica has lost rows.
     /// Read-modify-writes are then serial under every fault.
     pub(super) is_strict: bool,
@@ -59,21 +59,21 @@ impl KeyChecker {
         matches!(self.kind, KeyKind::Set | KeyKind::Queue)
     }
 
-    pub(super) fn needed(&self, level: Consistency) -> usize {
+    pub(super) fn replicas_needed(&self, level: Consistency) -> usize {
         level.needed(self.replicas.len())
     }
 
     /// Records the end of a write, successful or not, for the [`OrderChecker`]. Ignores reads.
-    pub(super) fn ended(&mut self, operation: &Operation) {
+    pub(super) fn record_end(&mut self, operation: &Operation) {
         if let (false, Some(at), Some(version)) =
             (operation.action.is_read(), operation.ended_at, operation.version)
         {
-            self.order.ended(at, version);
+            self.order.record_end(at, version);
         }
     }
 
     /// Checks a read against invariants 1 to 5 and 7 of `docs/simulation.md`.
-    pub(super) fn read(
+    pub(super) fn check_read(
         &mut self,
         operation: &mut Operation,
         record: &Record,
@@ -90,17 +90,17 @@ impl KeyChecker {
             lower_bound.version
         );
         ensure!(
-            operation.flushed == Version::ZERO || record.base() > operation.flushed,
+            operation.flush_version == Version::ZERO || record.base() > operation.flush_version,
             "a read saw {:?}, but everything up to {:?} was flushed before it began\n{operation}",
             record.base(),
-            operation.flushed
+            operation.flush_version
         );
         self.check_not_resurrected(record, env, operation)?;
         if record.view(wall).is_some() && !record.has_siblings() {
             // The expiry of a long string is updated separately from its value.
-            let changed =
+            let elements_with_expiry =
                 record.elements().filter(|collection| collection.version_of(ElementId::EXPIRY).is_some());
-            let expiry_ms = match changed {
+            let expiry_ms = match elements_with_expiry {
                 Some(elements) => elements.expiry().map(|at| at.0),
                 None => env.journal.expiry_ms(operation.key, record.base()),
             };
@@ -114,35 +114,40 @@ impl KeyChecker {
                 "a value that expired at {expiry_ms:?} was read at {true_time_ms}\n{operation}"
             );
         }
-        let expired = record.siblings(wall).into_iter().find(|s| s.expiry.is_some_and(|at| at <= wall));
+        let expired =
+            record.siblings(wall).into_iter().find(|sibling| sibling.expiry.is_some_and(|at| at <= wall));
         ensure!(expired.is_none(), "an expired sibling was read at {wall:?}: {expired:?}\n{operation}");
-        let swept_early = record.register().filter(|r| r.is_swept() && r.expiry.is_some_and(|at| at > wall));
+        let swept_early = record
+            .register()
+            .filter(|register| register.is_swept() && register.expiry.is_some_and(|at| at > wall));
         ensure!(
             swept_early.is_none() || !clocks_are_close,
             "a value was swept before its expiry, at {wall:?}: {swept_early:?}\n{operation}"
         );
-        let mut seen = LowerBound { version: record.base(), count: 0 };
+        let mut seen = LowerBound { version: record.base(), counter_value: 0 };
         if self.kind == KeyKind::Counter {
-            let value =
-                count(record).ok_or_else(|| format!("a counter is not a number: {record:?}\n{operation}"))?;
-            self.check_count(value, lower_bound.count, operation)?;
-            operation.count = Some(value);
-            seen.count = value;
+            let value = counter_value(record)
+                .ok_or_else(|| format!("a counter is not a number: {record:?}\n{operation}"))?;
+            self.check_count(value, lower_bound.counter_value, operation)?;
+            operation.counter_value = Some(value);
+            seen.counter_value = value;
         }
         if self.kind == KeyKind::Siblings {
-            let holders = operation.is_guarantee().then(|| self.needed(operation.levels.read));
-            self.siblings.read(operation, record, wall, holders)?;
+            let holder_count =
+                operation.can_be_relied_on().then(|| self.replicas_needed(operation.levels.read));
+            self.siblings.check_read(operation, record, wall, holder_count)?;
         }
         if self.has_elements() {
-            let holders = operation.is_guarantee().then(|| self.needed(operation.levels.read));
-            self.elements.read(operation, record, holders)?;
+            let holder_count =
+                operation.can_be_relied_on().then(|| self.replicas_needed(operation.levels.read));
+            self.elements.check_read(operation, record, holder_count)?;
         }
         if let (KeyKind::Log, Some(ValueView::Bytes(value))) = (self.kind, record.view(wall)) {
-            self.log.read(value, operation)?;
+            self.log.check_read(value, operation)?;
         }
-        if operation.is_guarantee() {
-            let holders = self.needed(operation.levels.read);
-            self.bounds.raise(holders, seen);
+        if operation.can_be_relied_on() {
+            let holder_count = self.replicas_needed(operation.levels.read);
+            self.bounds.raise(holder_count, seen);
         }
         Ok(())
     }
@@ -150,7 +155,7 @@ impl KeyChecker {
     /// Whether `record` contains the row of `version` or a newer one, or that row is a deletion below the GC
     /// watermark.
     pub(crate) fn contains_version(&self, record: &Record, version: Version, env: &Env) -> bool {
-        let is_purged = || env.journal.is_dead(self.index, version, env.gc_watermark(self.slot));
+        let is_purged = || env.journal.is_purgeable(self.index, version, env.gc_watermark(self.slot));
         record.base() >= version || record.base() == Version::ZERO && is_purged()
     }
 
@@ -158,13 +163,14 @@ impl KeyChecker {
     /// agreed GC watermark.
     fn check_not_resurrected(&self, record: &Record, env: &Env, operation: &Operation) -> Verdict {
         let gc_watermark = env.gc_watermark(self.slot);
-        let acknowledged_versions =
+        let agreed_version =
             self.acknowledged_versions.iter().filter(|version| version.hlc <= gc_watermark).max();
         let returned = record.register().filter(|register| register.value.is_some());
         ensure!(
-            acknowledged_versions.is_none_or(|acknowledged_versions| returned
-                .is_none_or(|returned| returned.version >= *acknowledged_versions)),
-            "a read saw {returned:?}, but its replicas had agreed on {acknowledged_versions:?} or later\n{operation}"
+            agreed_version.is_none_or(
+                |agreed_version| returned.is_none_or(|returned| returned.version >= *agreed_version)
+            ),
+            "a read saw {returned:?}, but its replicas had agreed on {agreed_version:?} or later\n{operation}"
         );
         Ok(())
     }
@@ -175,9 +181,9 @@ impl KeyChecker {
             "a counter was {value}, but {at_least} was acknowledged or read before\n{operation}"
         );
         ensure!(
-            value <= self.requested,
+            value <= self.requested_sum,
             "a counter was {value}, but only {} was ever requested\n{operation}",
-            self.requested
+            self.requested_sum
         );
         Ok(())
     }
@@ -193,26 +199,26 @@ impl KeyChecker {
             operation.expiry_ms
         );
         ensure!(
-            version > operation.replaces || !operation.is_guarantee(),
+            version > operation.must_supersede || !operation.can_be_relied_on(),
             "the write's version {version:?} does not supersede {:?}, which was acknowledged before it began\n{operation}",
-            operation.replaces
+            operation.must_supersede
         );
-        self.acknowledge(operation, version);
+        self.record_acknowledgment(operation, version);
         Ok(())
     }
 
     /// Records that as many replicas as the operation's write level requires hold the row of `version`.
-    fn acknowledge(&mut self, operation: &Operation, version: Version) {
+    fn record_acknowledgment(&mut self, operation: &Operation, version: Version) {
         if operation.is_tainted {
             return;
         }
-        let holders = self.needed(operation.levels.write);
+        let holder_count = self.replicas_needed(operation.levels.write);
         if operation.has_strict_quorum {
-            self.bounds.raise(holders, LowerBound { version, count: 0 });
+            self.bounds.raise(holder_count, LowerBound { version, counter_value: 0 });
         }
         self.acknowledged.version = self.acknowledged.version.max(version);
         self.acknowledged_versions.push(version);
-        if holders >= 2 {
+        if holder_count >= 2 {
             self.durable = self.durable.max(version);
             self.on_two_nodes = self.on_two_nodes.max(version);
         }
@@ -220,39 +226,39 @@ impl KeyChecker {
 
     pub(super) fn check_rmw(&mut self, operation: &mut Operation, reply: &RmwReply, env: &Env) -> Verdict {
         match (operation.action, reply) {
-            (Action::Add { delta }, RmwReply::Integer(value)) if self.kind == KeyKind::Counter => {
-                operation.count = Some(*value);
-                self.check_count(*value, operation.lower_bound.count + delta, operation)?;
-                if operation.is_guarantee() {
+            (Action::Increment { delta }, RmwReply::Integer(value)) if self.kind == KeyKind::Counter => {
+                operation.counter_value = Some(*value);
+                self.check_count(*value, operation.lower_bound.counter_value + delta, operation)?;
+                if operation.can_be_relied_on() {
                     let (read, write) = (operation.levels.read, operation.levels.write);
-                    self.bounds.add(self.needed(write), delta);
-                    let seen = LowerBound { version: Version::ZERO, count: *value };
+                    self.bounds.add(self.replicas_needed(write), delta);
+                    let seen = LowerBound { version: Version::ZERO, counter_value: *value };
                     // The reply includes this increment, which is known to be on only as many replicas as the
                     // write level requires.
-                    self.bounds.raise(self.needed(read.min(write)), seen);
+                    self.bounds.raise(self.replicas_needed(read.min(write)), seen);
                 }
                 if !operation.is_tainted {
-                    self.acknowledged.count += delta;
+                    self.acknowledged.counter_value += delta;
                 }
             }
             (Action::SetSibling { .. }, _) if self.kind == KeyKind::Siblings => {
-                let holders = self.needed(operation.levels.write);
-                self.siblings.acknowledge(operation, holders);
+                let holder_count = self.replicas_needed(operation.levels.write);
+                self.siblings.record_acknowledgment(operation, holder_count);
             }
             (Action::DeleteSiblings { .. }, _) if self.kind == KeyKind::Siblings => {
                 // A delete that found nothing to remove need not have written a row.
                 let (read, write) = (operation.levels.read, operation.levels.write);
-                let holders = self.needed(read).min(self.needed(write));
-                self.siblings.acknowledge(operation, holders);
+                let holder_count = self.replicas_needed(read).min(self.replicas_needed(write));
+                self.siblings.record_acknowledgment(operation, holder_count);
             }
             (_, RmwReply::Replies(replies)) => {
-                let holders = self.needed(operation.levels.write);
+                let holder_count = self.replicas_needed(operation.levels.write);
                 let first_reply = replies.first().and_then(|first_reply| first_reply.as_ref().ok());
                 ensure!(first_reply.is_some(), "{replies:?}\n{operation}");
-                self.elements.acknowledge(
+                self.elements.record_acknowledgment(
                     operation,
                     first_reply.unwrap_or(&CollectionReply::Nil),
-                    holders,
+                    holder_count,
                 )?;
             }
             (Action::Append | Action::Acquire, RmwReply::Integer(_) | RmwReply::Done) => {
@@ -262,7 +268,7 @@ impl KeyChecker {
                     "the operation was acknowledged, but no row was written\n{operation}"
                 );
                 operation.version = version;
-                self.acknowledge(operation, version.unwrap_or_default());
+                self.record_acknowledgment(operation, version.unwrap_or_default());
             }
             _ => {}
         }
@@ -276,13 +282,13 @@ impl KeyChecker {
             (KeyKind::Log, Action::Get, Outcome::Record(record)) => {
                 self.log.check_complete(record, operation)?;
             }
-            (KeyKind::Counter, Action::Add { delta }, Outcome::Modified(RmwReply::Integer(reply)))
+            (KeyKind::Counter, Action::Increment { delta }, Outcome::Modified(RmwReply::Integer(reply)))
                 if self.is_strict =>
             {
-                self.sequence.incremented(operation, delta, *reply)?;
+                self.sequence.check_increment(operation, delta, *reply)?;
             }
             (KeyKind::Lock, Action::Acquire, Outcome::Modified(RmwReply::Done)) => {
-                self.lock.acquired(operation)?;
+                self.lock.check_acquisition(operation)?;
             }
             _ => {}
         }

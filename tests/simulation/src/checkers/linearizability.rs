@@ -58,7 +58,7 @@ enum CallResult {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
     value: Value,
-    done: Vec<u64>,
+    applied: Vec<u64>,
 }
 
 impl LinearizabilityChecker {
@@ -70,7 +70,7 @@ impl LinearizabilityChecker {
 
     /// Records the end of an operation. Optional for operations that got no reply.
     pub(crate) fn end(&mut self, operation: &Operation, outcome: &Outcome) {
-        if matches!(operation.end, OperationStatus::Unavailable | OperationStatus::Overloaded) {
+        if matches!(operation.status, OperationStatus::Unavailable | OperationStatus::Overloaded) {
             // Nothing was sent.
             self.calls.remove(&operation.tag.0);
         }
@@ -99,14 +99,14 @@ impl LinearizabilityChecker {
 
     /// Ends the history when a replica loses data. The part before the data loss is still checked; pending
     /// operations keep an unknown outcome.
-    pub(crate) fn rows_lost(&mut self) {
+    pub(crate) fn handle_data_loss(&mut self) {
         self.is_closed = true;
     }
 
     /// Checks the whole history. Returns the number of operations checked, which is lower than the total if
     /// the search was abandoned.
     pub(crate) fn check(&self) -> Result<usize, String> {
-        let calls = self.calls.iter().filter(|(_, call)| !self.is_read_of_unfinished(call));
+        let calls = self.calls.iter().filter(|(_, call)| !self.reads_pending_write(call));
         let mut events: Vec<(Micros, bool, u64)> = Vec::new();
         for (&tag, call) in calls {
             if call.end.is_some() || !matches!(call.action, Action::Get) {
@@ -115,17 +115,18 @@ impl LinearizabilityChecker {
             events.extend(call.end.as_ref().map(|(at, _)| (*at, true, tag)));
         }
         events.sort_unstable();
-        let (mut states, mut open) = (HashSet::from([State { value: None, done: Vec::new() }]), Vec::new());
+        let (mut states, mut pending) =
+            (HashSet::from([State { value: None, applied: Vec::new() }]), Vec::new());
         let mut checked = 0;
         for (_, is_end, tag) in events {
             if !is_end {
-                open.push(tag);
+                pending.push(tag);
                 continue;
             }
-            let Some(after) = self.after(&states, &open, tag) else { return Ok(checked) };
-            open.retain(|&other| other != tag);
+            let Some(states_after) = self.states_after(&states, &pending, tag) else { return Ok(checked) };
+            pending.retain(|&other| other != tag);
             checked += 1;
-            if after.is_empty() {
+            if states_after.is_empty() {
                 let call = &self.calls[&tag];
                 let before = self
                     .calls
@@ -139,38 +140,38 @@ impl LinearizabilityChecker {
                     before.collect::<Vec<String>>().join("\n")
                 ));
             }
-            states = after;
+            states = states_after;
         }
         Ok(checked)
     }
 
     /// The states in which `tag` has taken effect, over all orderings of the `open` operations. Returns
     /// `None` if there are too many.
-    fn after(&self, states: &HashSet<State>, open: &[u64], tag: u64) -> Option<HashSet<State>> {
-        let (mut after, mut seen) = (HashSet::new(), states.clone());
+    fn states_after(&self, states: &HashSet<State>, pending: &[u64], tag: u64) -> Option<HashSet<State>> {
+        let (mut states_after, mut seen) = (HashSet::new(), states.clone());
         let mut stack: Vec<State> = states.iter().cloned().collect();
         while let Some(state) = stack.pop() {
-            if let Ok(at) = state.done.binary_search(&tag) {
-                let mut done = state.done.clone();
-                done.remove(at);
-                after.insert(State { value: state.value.clone(), done });
+            if let Ok(at) = state.applied.binary_search(&tag) {
+                let mut applied = state.applied.clone();
+                applied.remove(at);
+                states_after.insert(State { value: state.value.clone(), applied });
                 if !matches!(self.calls[&tag].action, Action::Set { .. } | Action::Delete) {
                     continue;
                 }
             }
-            for &next in open {
+            for &next in pending {
                 let call = &self.calls[&next];
-                let position = state.done.binary_search(&next);
+                let position = state.applied.binary_search(&next);
                 let is_blind = matches!(call.action, Action::Set { .. } | Action::Delete);
                 let Some(value) = call.apply(next, &state.value).filter(|_| position.is_err() || is_blind)
                 else {
                     continue;
                 };
-                let mut done = state.done.clone();
+                let mut applied = state.applied.clone();
                 if let Err(at) = position {
-                    done.insert(at, next);
+                    applied.insert(at, next);
                 }
-                let state = State { value, done };
+                let state = State { value, applied };
                 if seen.insert(state.clone()) {
                     stack.push(state);
                 }
@@ -179,10 +180,10 @@ impl LinearizabilityChecker {
                 return None;
             }
         }
-        Some(after)
+        Some(states_after)
     }
 
-    fn is_read_of_unfinished(&self, read: &Call) -> bool {
+    fn reads_pending_write(&self, read: &Call) -> bool {
         let Some((_, CallResult::Value(Some(returned)))) =
             read.end.as_ref().filter(|_| read.action == Action::Get)
         else {

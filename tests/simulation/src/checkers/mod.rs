@@ -18,7 +18,7 @@ mod siblings;
 
 use std::sync::Arc;
 
-use gyre_cluster::level::{Consistency, Quorums};
+use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::message::Levels;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::ring::Ring;
@@ -114,10 +114,10 @@ impl Checkers {
                 elements: ElementChecker::new(replicas.len()),
                 replicas,
                 acknowledged: LowerBound::default(),
-                flushed: Version::ZERO,
+                flush_version: Version::ZERO,
                 durable: Version::ZERO,
                 on_two_nodes: Version::ZERO,
-                requested: 0,
+                requested_sum: 0,
                 is_strict: true,
                 log: LogChecker::default(),
                 lock: LockChecker::default(),
@@ -148,7 +148,7 @@ impl Checkers {
     /// The minimum version of a key that every read at STRICT QUORUM returns.
     pub(crate) fn strict_read_lower_bound(&self, key: usize) -> Version {
         let checker = &self.keys[key];
-        checker.bounds.visible_to_read(checker.needed(FLUSH_LEVEL)).version
+        checker.bounds.visible_to_read(checker.replicas_needed(FLUSH_LEVEL)).version
     }
 
     /// Whether the key has reached its limit for this kind of operation. Each row of a log contains the whole
@@ -156,7 +156,9 @@ impl Checkers {
     pub(crate) fn is_full(&self, key: usize, action: Action) -> bool {
         let checker = &self.keys[key];
         match action {
-            Action::Append => checker.kind == KeyKind::Log && checker.log.requested >= LOG_APPENDS_MAX,
+            Action::Append => {
+                checker.kind == KeyKind::Log && checker.log.appends_requested >= LOG_APPENDS_MAX
+            }
             Action::SetSibling { .. } | Action::DeleteSiblings { .. } => checker.siblings.is_full(),
             Action::AddMember | Action::Push { .. } => checker.elements.is_full(),
             _ => false,
@@ -168,22 +170,22 @@ impl Checkers {
     pub(crate) fn known_versions(&self, keys: &[Key], db: u8) -> Vec<(usize, Version)> {
         let is_in_database = |key: &usize| keys[*key].db == db;
         let known_versions = |key: usize| {
-            (key, self.keys[key].bounds.visible_to_read(self.keys[key].needed(FLUSH_LEVEL)).version)
+            (key, self.keys[key].bounds.visible_to_read(self.keys[key].replicas_needed(FLUSH_LEVEL)).version)
         };
         (0..keys.len()).filter(is_in_database).map(known_versions).collect()
     }
 
     /// Records that an acknowledged flush has deleted the versions that were known when it started.
-    pub(crate) fn flushed(&mut self, known_versions: Vec<(usize, Version)>) {
+    pub(crate) fn record_flush(&mut self, known_versions: Vec<(usize, Version)>) {
         for (key, version) in known_versions {
-            let flushed = &mut self.keys[key].flushed;
-            *flushed = version.max(*flushed);
+            let flush_version = &mut self.keys[key].flush_version;
+            *flush_version = version.max(*flush_version);
         }
     }
 
     /// Records that a write to `key` had to merge siblings.
-    pub(crate) fn merged_siblings(&mut self, key: usize) {
-        self.keys[key].siblings.merged();
+    pub(crate) fn record_sibling_merge(&mut self, key: usize) {
+        self.keys[key].siblings.record_merge();
     }
 
     /// Records that some node considers another unresponsive. From now on, nodes may disagree about
@@ -194,27 +196,28 @@ impl Checkers {
 
     /// Records that a node has started an operation, and sets the operation's lower bounds.
     pub(crate) fn begin(&mut self, operation: &mut Operation) {
-        let has_strict_quorum = self.is_serial || operation.levels.quorums == Quorums::Strict;
+        let has_strict_quorum = self.is_serial || operation.levels.quorum_mode == QuorumMode::Strict;
         let key = &mut self.keys[operation.key];
         operation.has_strict_quorum = has_strict_quorum;
-        let Levels { read, write, quorums } = operation.levels;
-        let is_strict = quorums == Quorums::Strict && read.min(write) >= Consistency::Quorum;
+        let Levels { read, write, quorum_mode } = operation.levels;
+        let is_strict = quorum_mode == QuorumMode::Strict && read.min(write) >= Consistency::Quorum;
         key.is_strict &= is_strict || operation.action.is_read();
         if has_strict_quorum {
-            let needed = operation.levels.read.needed(key.bounds.replicas());
-            operation.lower_bound = key.bounds.visible_to_read(needed);
-            operation.replaces = key.bounds.visible_to_read(key.needed(operation.levels.write)).version;
-            if needed + key.needed(FLUSH_LEVEL) > key.replicas.len() {
-                operation.flushed = key.flushed;
+            let replicas_needed = operation.levels.read.needed(key.bounds.replicas());
+            operation.lower_bound = key.bounds.visible_to_read(replicas_needed);
+            operation.must_supersede =
+                key.bounds.visible_to_read(key.replicas_needed(operation.levels.write)).version;
+            if replicas_needed + key.replicas_needed(FLUSH_LEVEL) > key.replicas.len() {
+                operation.flush_version = key.flush_version;
             }
             if key.kind == KeyKind::Siblings && operation.action.is_read() {
-                operation.siblings = Some(Box::new(key.siblings.lower_bound(needed)));
+                operation.sibling_bound = Some(Box::new(key.siblings.lower_bound(replicas_needed)));
             }
             // A pop returns the element that it removes, so it is also a read.
             if key.has_elements()
                 && (operation.action.is_read() || matches!(operation.action, Action::Pop { .. }))
             {
-                operation.elements = Some(Box::new(key.elements.lower_bound(needed)));
+                operation.element_bound = Some(Box::new(key.elements.lower_bound(replicas_needed)));
             }
         }
         if key.kind == KeyKind::Siblings {
@@ -227,8 +230,8 @@ impl Checkers {
             key.linearizability.begin(operation);
         }
         match operation.action {
-            Action::Add { delta } => key.requested += delta,
-            Action::Append => key.log.requested += 1,
+            Action::Increment { delta } => key.requested_sum += delta,
+            Action::Append => key.log.appends_requested += 1,
             Action::Release { holder } => key.lock.release(holder),
             _ => {}
         }
@@ -243,10 +246,13 @@ impl Checkers {
         wall: UnixMillis,
     ) -> Verdict {
         let key = &mut self.keys[operation.key];
-        if operation.has_strict_quorum && !self.is_serial && operation.levels.quorums == Quorums::Sloppy {
+        if operation.has_strict_quorum
+            && !self.is_serial
+            && operation.levels.quorum_mode == QuorumMode::Sloppy
+        {
             operation.mark_sloppy();
         }
-        operation.end = match outcome {
+        operation.status = match outcome {
             Outcome::Failed(
                 Failure::Unavailable { .. }
                 | Failure::DiskFull { .. }
@@ -262,10 +268,10 @@ impl Checkers {
         key.elements.end(operation);
         match outcome {
             Outcome::Failed(_) => {
-                key.ended(operation);
+                key.record_end(operation);
                 return Ok(());
             }
-            Outcome::Record(record) => key.read(operation, record, env, wall, self.clocks_are_close)?,
+            Outcome::Record(record) => key.check_read(operation, record, env, wall, self.clocks_are_close)?,
             Outcome::Written(version) => {
                 operation.version = Some(*version);
                 key.check_write(operation, env)?;
@@ -286,8 +292,8 @@ impl Checkers {
             }
             other => return Err(format!("{operation} has the unexpected outcome {other:?}")),
         }
-        key.ended(operation);
-        let is_serial = self.is_serial || key.is_strict && operation.is_guarantee();
+        key.record_end(operation);
+        let is_serial = self.is_serial || key.is_strict && operation.can_be_relied_on();
         if is_serial { key.check_serial(operation, outcome) } else { Ok(()) }
     }
 
@@ -297,7 +303,7 @@ impl Checkers {
     /// A write that two nodes acknowledged must survive on some node. After a disk loss, this always applies
     /// if two nodes held the write until then. After a power failure, it applies except under
     /// `appendfsync no` (two machines never both lose writes that were made within the same second).
-    pub(crate) fn rows_lost(
+    pub(crate) fn handle_data_loss(
         &mut self,
         key: usize,
         records: &[Record],
@@ -308,7 +314,7 @@ impl Checkers {
     ) -> Verdict {
         let checker = &mut self.keys[key];
         if checker.kind == KeyKind::Siblings {
-            checker.siblings.rows_lost(
+            checker.siblings.handle_data_loss(
                 records,
                 node_records,
                 guarantee_after(loss, fsync),
@@ -317,25 +323,31 @@ impl Checkers {
         }
         if checker.has_elements() {
             let element_ids = env.journal.element_ids(key);
-            checker.elements.rows_lost(records, node_records, guarantee_after(loss, fsync), element_ids)?;
+            checker.elements.handle_data_loss(
+                records,
+                node_records,
+                guarantee_after(loss, fsync),
+                element_ids,
+            )?;
         }
-        checker.linearizability.rows_lost();
+        checker.linearizability.handle_data_loss();
         checker.is_strict = false;
-        checker.bounds.cap(records);
+        checker.bounds.lower_to(records);
         checker.acknowledged_versions.clear();
         if loss == DataLoss::Disk {
-            checker.flushed = Version::ZERO;
+            checker.flush_version = Version::ZERO;
         }
-        let remaining =
-            LowerBound::of(&node_records.iter().fold(Record::ABSENT, |all, record| all.merge(record)));
+        let remaining = LowerBound::from_record(
+            &node_records.iter().fold(Record::ABSENT, |all, record| all.merge(record)),
+        );
         checker.acknowledged.version = checker.acknowledged.version.min(remaining.version);
-        checker.acknowledged.count = checker.acknowledged.count.min(remaining.count);
+        checker.acknowledged.counter_value = checker.acknowledged.counter_value.min(remaining.counter_value);
         let guaranteed = match guarantee_after(loss, fsync) {
             SurvivalGuarantee::OnTwoNodes => checker.on_two_nodes,
             SurvivalGuarantee::Durable => checker.durable,
             SurvivalGuarantee::Nothing => Version::ZERO,
         };
-        let is_purged = env.journal.is_dead(key, guaranteed, env.gc_watermark(checker.slot));
+        let is_purged = env.journal.is_purgeable(key, guaranteed, env.gc_watermark(checker.slot));
         ensure!(
             guaranteed <= remaining.version || remaining.version == Version::ZERO && is_purged,
             "after data loss on one node ({loss:?}), key {key} lacks {guaranteed:?}, which two nodes had acknowledged"

@@ -22,7 +22,7 @@ pub(crate) struct OrderChecker(Vec<(Micros, Version)>);
 
 impl OrderChecker {
     /// Records that a write of `version` has ended, with any outcome.
-    pub(crate) fn ended(&mut self, at: Micros, version: Version) {
+    pub(crate) fn record_end(&mut self, at: Micros, version: Version) {
         let greatest = self.0.last().map_or(version, |(_, greatest)| version.max(*greatest));
         self.0.push((at, greatest));
     }

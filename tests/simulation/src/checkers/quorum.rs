@@ -14,28 +14,28 @@ pub(crate) struct LowerBound {
     /// The version of the register.
     pub(crate) version: Version,
     /// The value of an increment-only counter.
-    pub(crate) count: i64,
+    pub(crate) counter_value: i64,
 }
 
 impl LowerBound {
     fn raise(&mut self, other: LowerBound) {
         self.version = self.version.max(other.version);
-        self.count = self.count.max(other.count);
+        self.counter_value = self.counter_value.max(other.counter_value);
     }
 
-    fn cap(&mut self, other: LowerBound) {
+    fn lower_to(&mut self, other: LowerBound) {
         self.version = self.version.min(other.version);
-        self.count = self.count.min(other.count);
+        self.counter_value = self.counter_value.min(other.counter_value);
     }
 
     /// The version and counter value of `record`.
-    pub(crate) fn of(record: &Record) -> LowerBound {
-        LowerBound { version: record.base(), count: count(record).unwrap_or(0) }
+    pub(crate) fn from_record(record: &Record) -> LowerBound {
+        LowerBound { version: record.base(), counter_value: counter_value(record).unwrap_or(0) }
     }
 }
 
 /// The value of a counter without an expiry, or `None` if the record is not a number.
-pub(crate) fn count(record: &Record) -> Option<i64> {
+pub(crate) fn counter_value(record: &Record) -> Option<i64> {
     match record.view(UnixMillis(0)) {
         None => Some(0),
         Some(ValueView::Integer(number)) => Some(number),
@@ -48,46 +48,51 @@ pub(crate) fn count(record: &Record) -> Option<i64> {
 #[derive(Clone, Debug)]
 pub(crate) struct QuorumBounds {
     /// Index `h - 1` is the state that at least h replicas hold.
-    by_holders: Vec<LowerBound>,
+    by_holder_count: Vec<LowerBound>,
     /// Index `h - 1` is the sum of the acknowledged increments that at least h replicas hold.
-    added: Vec<i64>,
+    increment_sums: Vec<i64>,
 }
 
 impl QuorumBounds {
     /// Creates empty bounds for `replicas` replicas.
     pub(crate) fn new(replicas: usize) -> QuorumBounds {
-        QuorumBounds { by_holders: vec![LowerBound::default(); replicas], added: vec![0; replicas] }
+        QuorumBounds {
+            by_holder_count: vec![LowerBound::default(); replicas],
+            increment_sums: vec![0; replicas],
+        }
     }
 
     pub(crate) fn replicas(&self) -> usize {
-        self.by_holders.len()
+        self.by_holder_count.len()
     }
 
     /// Records that `holders` replicas hold `lower_bound`.
-    pub(crate) fn raise(&mut self, holders: usize, lower_bound: LowerBound) {
-        self.by_holders.iter_mut().take(holders).for_each(|bounds| bounds.raise(lower_bound));
+    pub(crate) fn raise(&mut self, holder_count: usize, lower_bound: LowerBound) {
+        self.by_holder_count.iter_mut().take(holder_count).for_each(|bound| bound.raise(lower_bound));
     }
 
     /// Records that `holders` replicas hold one more increment.
-    pub(crate) fn add(&mut self, holders: usize, delta: i64) {
-        self.added.iter_mut().take(holders).for_each(|added| *added += delta);
+    pub(crate) fn add(&mut self, holder_count: usize, delta: i64) {
+        self.increment_sums.iter_mut().take(holder_count).for_each(|increment_sums| *increment_sums += delta);
     }
 
     /// The lower bound for a read of `needed` replicas.
-    pub(crate) fn visible_to_read(&self, needed: usize) -> LowerBound {
-        let Some(at) = self.replicas().checked_sub(needed) else { return LowerBound::default() };
-        let mut lower_bound = self.by_holders.get(at).copied().unwrap_or_default();
-        lower_bound.count = lower_bound.count.max(self.added.get(at).copied().unwrap_or(0));
+    pub(crate) fn visible_to_read(&self, replicas_needed: usize) -> LowerBound {
+        let Some(at) = self.replicas().checked_sub(replicas_needed) else { return LowerBound::default() };
+        let mut lower_bound = self.by_holder_count.get(at).copied().unwrap_or_default();
+        lower_bound.counter_value =
+            lower_bound.counter_value.max(self.increment_sums.get(at).copied().unwrap_or(0));
         lower_bound
     }
 
     /// Lowers the bounds to `records`, the state of the replicas after data loss.
-    pub(crate) fn cap(&mut self, records: &[Record]) {
+    pub(crate) fn lower_to(&mut self, records: &[Record]) {
         let replicas = self.replicas();
-        for holders in 1..=replicas {
-            let min = min_merged_state(records, replicas - holders + 1);
-            self.by_holders[holders - 1].cap(min);
-            self.added[holders - 1] = self.added[holders - 1].min(min.count);
+        for holder_count in 1..=replicas {
+            let min = min_merged_state(records, replicas - holder_count + 1);
+            self.by_holder_count[holder_count - 1].lower_to(min);
+            self.increment_sums[holder_count - 1] =
+                self.increment_sums[holder_count - 1].min(min.counter_value);
         }
     }
 }
@@ -100,9 +105,10 @@ fn min_merged_state(records: &[Record], subset_size: usize) -> LowerBound {
             continue;
         }
         let chosen = records.iter().enumerate().filter(|(index, _)| subset >> index & 1 == 1);
-        let merged = LowerBound::of(&chosen.fold(Record::ABSENT, |all, (_, record)| all.merge(record)));
+        let merged =
+            LowerBound::from_record(&chosen.fold(Record::ABSENT, |all, (_, record)| all.merge(record)));
         match &mut min {
-            Some(min) => min.cap(merged),
+            Some(min) => min.lower_to(merged),
             None => min = Some(merged),
         }
     }
@@ -120,7 +126,7 @@ mod tests {
     }
 
     fn lower_bound(hlc: u64) -> LowerBound {
-        LowerBound { version: version(hlc), count: 0 }
+        LowerBound { version: version(hlc), counter_value: 0 }
     }
 
     #[test]
@@ -150,7 +156,10 @@ mod tests {
         let mut bounds = QuorumBounds::new(3);
         bounds.add(2, 5);
         bounds.add(1, 3);
-        assert_eq!([1, 2, 3].map(|needed| bounds.visible_to_read(needed).count), [0, 5, 8]);
+        assert_eq!(
+            [1, 2, 3].map(|replicas_needed| bounds.visible_to_read(replicas_needed).counter_value),
+            [0, 5, 8]
+        );
     }
 
     #[test]
@@ -159,7 +168,10 @@ mod tests {
         let mut bounds = QuorumBounds::new(3);
         bounds.raise(2, lower_bound(9));
         bounds.raise(3, lower_bound(4));
-        bounds.cap(&[at(9), at(4), at(5)]);
-        assert_eq!([1, 2, 3].map(|needed| bounds.visible_to_read(needed).version.hlc.0), [4, 5, 9]);
+        bounds.lower_to(&[at(9), at(4), at(5)]);
+        assert_eq!(
+            [1, 2, 3].map(|replicas_needed| bounds.visible_to_read(replicas_needed).version.hlc.0),
+            [4, 5, 9]
+        );
     }
 }

@@ -21,7 +21,7 @@ pub(crate) type RowId = (u64, Version);
 
 /// The rows that a receipt covers.
 #[derive(Debug)]
-enum Write {
+enum CoveredRows {
     /// Any one row of the key that was first stored in this period. The checker does not learn the version of
     /// a read-modify-write's row.
     AnyRow { key_hash: u64, period: RangeInclusive<Micros> },
@@ -33,7 +33,7 @@ enum Write {
 struct IssuedReceipt {
     tag: Tag,
     receipt: Receipt,
-    write: Write,
+    write: CoveredRows,
     /// The amount that a planted bug adds to the count.
     overcount: usize,
 }
@@ -46,7 +46,7 @@ pub(crate) struct ReceiptChecker {
     holders: BTreeMap<RowId, Vec<usize>>,
     /// By key hash, the versions in the order in which they were first stored.
     first_stored: BTreeMap<u64, Vec<(Micros, Version)>>,
-    writes: BTreeMap<u64, Write>,
+    writes: BTreeMap<u64, CoveredRows>,
     /// The receipts whose count can still rise, by the node and worker that collect their acknowledgments.
     pending: BTreeMap<(NodeId, usize), Vec<IssuedReceipt>>,
     violation: Option<String>,
@@ -55,16 +55,16 @@ pub(crate) struct ReceiptChecker {
 impl ReceiptChecker {
     /// Records that a client starts the write or read-modify-write `tag`.
     pub(crate) fn begin(&mut self, tag: Tag, key_hash: u64, started_at: Micros) {
-        self.writes.insert(tag.0, Write::AnyRow { key_hash, period: started_at..=Micros::MAX });
+        self.writes.insert(tag.0, CoveredRows::AnyRow { key_hash, period: started_at..=Micros::MAX });
     }
 
     /// Records that a client commits a transaction that writes `rows`.
     pub(crate) fn begin_transaction(&mut self, tag: Tag, rows: Vec<RowId>) {
-        self.writes.insert(tag.0, Write::Rows(rows));
+        self.writes.insert(tag.0, CoveredRows::Rows(rows));
     }
 
     /// Records that `node` has committed `rows`.
-    pub(crate) fn stored(&mut self, node: usize, rows: impl IntoIterator<Item = RowId>, now: Micros) {
+    pub(crate) fn record_stored(&mut self, node: usize, rows: impl IntoIterator<Item = RowId>, now: Micros) {
         for row @ (key_hash, version) in rows {
             let holders = self.holders.entry(row).or_default();
             if holders.is_empty() {
@@ -94,11 +94,11 @@ impl ReceiptChecker {
             Some(_) => return,
         };
         let write = match (write, outcome) {
-            (Write::AnyRow { key_hash, .. }, Outcome::Written(version)) => {
-                Write::Rows(vec![(key_hash, *version)])
+            (CoveredRows::AnyRow { key_hash, .. }, Outcome::Written(version)) => {
+                CoveredRows::Rows(vec![(key_hash, *version)])
             }
-            (Write::AnyRow { key_hash, period }, Outcome::Modified(_)) => {
-                Write::AnyRow { key_hash, period: *period.start()..=now }
+            (CoveredRows::AnyRow { key_hash, period }, Outcome::Modified(_)) => {
+                CoveredRows::AnyRow { key_hash, period: *period.start()..=now }
             }
             // The row of a write that timed out may be stored later.
             (write, _) => write,
@@ -111,16 +111,20 @@ impl ReceiptChecker {
     /// input.
     pub(crate) fn refresh(&mut self, node: NodeId, worker: usize, core: &Coordinator) {
         for issued in self.pending.remove(&(node, worker)).unwrap_or_default() {
-            self.check(IssuedReceipt { receipt: core.refresh(issued.receipt), overcount: 0, ..issued });
+            self.check(IssuedReceipt {
+                receipt: core.refresh_receipt(issued.receipt),
+                overcount: 0,
+                ..issued
+            });
         }
     }
 
     /// How many nodes have stored the least replicated row of `write`.
-    fn stored_count(&self, write: &Write) -> usize {
+    fn stored_count(&self, write: &CoveredRows) -> usize {
         let holders = |row: RowId| self.holders.get(&row).map_or(0, Vec::len);
         let stored_count = match write {
-            Write::Rows(rows) => rows.iter().copied().map(holders).min(),
-            Write::AnyRow { key_hash, period } => {
+            CoveredRows::Rows(rows) => rows.iter().copied().map(holders).min(),
+            CoveredRows::AnyRow { key_hash, period } => {
                 let newest_first = self.first_stored.get(key_hash).into_iter().flatten().rev();
                 let rows = newest_first
                     .take_while(|(at, _)| at >= period.start())
@@ -148,7 +152,7 @@ impl ReceiptChecker {
     }
 
     /// The first overcount, if there was one.
-    pub(crate) fn violation(&mut self) -> Option<String> {
+    pub(crate) fn take_violation(&mut self) -> Option<String> {
         self.violation.take()
     }
 }

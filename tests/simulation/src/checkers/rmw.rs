@@ -18,12 +18,12 @@ pub(crate) struct LogChecker {
     /// The acknowledgment time of each APPEND, by tag.
     appended: BTreeMap<u64, Micros>,
     /// The number of APPENDs requested.
-    pub(crate) requested: usize,
+    pub(crate) appends_requested: usize,
 }
 
 impl LogChecker {
     /// Checks that no tag occurs twice in `value`, the result of a read.
-    pub(crate) fn read(&self, value: &[u8], operation: &Operation) -> Verdict {
+    pub(crate) fn check_read(&self, value: &[u8], operation: &Operation) -> Verdict {
         let mut tags = marker_tags(value);
         let count = tags.len();
         tags.sort_unstable();
@@ -72,7 +72,7 @@ impl SequenceChecker {
     /// Checks an increment by a positive `delta` that was acknowledged with `reply`. No other increment may
     /// have returned the same number, or more generally a range that overlaps with
     /// `reply - delta + 1..=reply`.
-    pub(crate) fn incremented(&mut self, operation: &Operation, delta: i64, reply: i64) -> Verdict {
+    pub(crate) fn check_increment(&mut self, operation: &Operation, delta: i64, reply: i64) -> Verdict {
         let before = reply - delta;
         if let Some((other_reply, (other_before, other))) = self.ranges.range(before + 1..).next() {
             ensure!(
@@ -94,8 +94,12 @@ pub(crate) struct LockChecker {
 
 impl LockChecker {
     /// Checks a SET NX that was acknowledged while RMWs are serial: no other client may hold the lock.
-    pub(crate) fn acquired(&mut self, operation: &Operation) -> Verdict {
-        debug_assert_eq!(operation.end, OperationStatus::Done, "only a successful SET NX acquires the lock");
+    pub(crate) fn check_acquisition(&mut self, operation: &Operation) -> Verdict {
+        debug_assert_eq!(
+            operation.status,
+            OperationStatus::Done,
+            "only a successful SET NX acquires the lock"
+        );
         if let Some(holder) = self.holder {
             return Err(format!("the lock was granted while #{} held it\n{operation}", holder.0));
         }

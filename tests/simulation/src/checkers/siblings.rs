@@ -43,9 +43,9 @@ pub(crate) struct SiblingChecker {
     /// The writes that each write or deletion superseded, directly or transitively.
     causal_past: BTreeMap<u64, BTreeSet<u64>>,
     /// Writes that some requested write or deletion would supersede.
-    replaced: BTreeSet<u64>,
+    possibly_superseded: BTreeSet<u64>,
     /// Index `h - 1` holds the operations that at least h replicas have applied.
-    by_holders: Vec<SiblingLowerBound>,
+    by_holder_count: Vec<SiblingLowerBound>,
     /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: BTreeSet<u64>,
     /// Operations that at least two nodes had stored when they were acknowledged.
@@ -62,8 +62,8 @@ impl SiblingChecker {
             requested: BTreeMap::new(),
             returned: BTreeMap::new(),
             causal_past: BTreeMap::new(),
-            replaced: BTreeSet::new(),
-            by_holders: vec![SiblingLowerBound::default(); replicas],
+            possibly_superseded: BTreeSet::new(),
+            by_holder_count: vec![SiblingLowerBound::default(); replicas],
             acknowledged: BTreeSet::new(),
             durable: BTreeSet::new(),
             on_two_nodes: BTreeSet::new(),
@@ -79,47 +79,50 @@ impl SiblingChecker {
     /// Records that a node has started an operation.
     pub(crate) fn begin(&mut self, operation: &Operation) {
         let tag = operation.tag.0;
-        let from = match operation.action {
-            Action::SetSibling { from, .. } => {
+        let context_from = match operation.action {
+            Action::SetSibling { context_from, .. } => {
                 self.requested.insert(tag, operation.expiry_ms);
-                from
+                context_from
             }
-            Action::DeleteSiblings { from } => Some(from),
+            Action::DeleteSiblings { context_from } => Some(context_from),
             _ => return,
         };
-        let returned = from.and_then(|from| self.returned.get(&from.0)).cloned().unwrap_or_default();
+        let returned = context_from
+            .and_then(|context_from| self.returned.get(&context_from.0))
+            .cloned()
+            .unwrap_or_default();
         let mut causal_past = returned.clone();
         returned
             .iter()
             .filter_map(|write| self.causal_past.get(write))
             .for_each(|older| causal_past.extend(older));
         self.causal_past.insert(tag, causal_past);
-        self.replaced.extend(returned);
+        self.possibly_superseded.extend(returned);
     }
 
     /// The lower bound for a read of `needed` replicas.
-    pub(crate) fn lower_bound(&self, needed: usize) -> SiblingLowerBound {
-        let holders = self.by_holders.len().checked_sub(needed);
-        holders.and_then(|at| self.by_holders.get(at)).cloned().unwrap_or_default()
+    pub(crate) fn lower_bound(&self, replicas_needed: usize) -> SiblingLowerBound {
+        let index = self.by_holder_count.len().checked_sub(replicas_needed);
+        index.and_then(|at| self.by_holder_count.get(at)).cloned().unwrap_or_default()
     }
 
     /// Checks that a completed read may return `record` at time `wall`. If later operations may rely on the
     /// read, `holders` replicas now hold its result.
-    pub(crate) fn read(
+    pub(crate) fn check_read(
         &mut self,
         operation: &Operation,
         record: &Record,
         wall: UnixMillis,
-        holders: Option<usize>,
+        holder_count: Option<usize>,
     ) -> Verdict {
         let returned = self.values(record, wall).map_err(|message| format!("{message}\n{operation}"))?;
-        let lower_bound = operation.siblings.as_deref().cloned().unwrap_or_default();
+        let lower_bound = operation.sibling_bound.as_deref().cloned().unwrap_or_default();
         self.check(&returned, &lower_bound).map_err(|message| format!("{message}\n{operation}"))?;
-        if let Some(holders) = holders {
+        if let Some(holder_count) = holder_count {
             // An expiring value may have expired by one clock but not by another.
-            let is_superseded = |write: &&u64| !returned.contains(write) && !self.expires(write);
+            let is_superseded = |write: &&u64| !returned.contains(write) && !self.may_be_absent(write);
             let missing: Vec<u64> = lower_bound.known.iter().filter(is_superseded).copied().collect();
-            for lower_bound in self.by_holders.iter_mut().take(holders) {
+            for lower_bound in self.by_holder_count.iter_mut().take(holder_count) {
                 lower_bound.known.extend(&returned);
                 lower_bound.superseded.extend(&missing);
             }
@@ -129,25 +132,25 @@ impl SiblingChecker {
     }
 
     /// Records that a write or deletion was acknowledged, and that `holders` replicas have applied it.
-    pub(crate) fn acknowledge(&mut self, operation: &Operation, holders: usize) {
+    pub(crate) fn record_acknowledgment(&mut self, operation: &Operation, holder_count: usize) {
         let tag = operation.tag.0;
         if operation.is_tainted {
             return;
         }
         if operation.has_strict_quorum {
-            for lower_bound in self.by_holders.iter_mut().take(holders) {
+            for lower_bound in self.by_holder_count.iter_mut().take(holder_count) {
                 lower_bound.known.insert(tag);
             }
         }
         self.acknowledged.insert(tag);
-        if holders >= 2 {
+        if holder_count >= 2 {
             self.durable.insert(tag);
             self.on_two_nodes.insert(tag);
         }
     }
 
     /// Records that a write had to merge siblings.
-    pub(crate) fn merged(&mut self) {
+    pub(crate) fn record_merge(&mut self) {
         self.is_merged = true;
     }
 
@@ -160,22 +163,24 @@ impl SiblingChecker {
 
     /// Handles data loss on a replica. `records` is now the state of each replica, and `node_records` that of
     /// every node.
-    pub(crate) fn rows_lost(
+    pub(crate) fn handle_data_loss(
         &mut self,
         records: &[Record],
         node_records: &[&Record],
         guaranteed: SurvivalGuarantee,
         dots: &BTreeMap<u64, Dot>,
     ) -> Verdict {
-        for holders in 1..=self.by_holders.len() {
+        for holder_count in 1..=self.by_holder_count.len() {
             let count =
                 |holds: &dyn Fn(&Record) -> bool| records.iter().filter(|record| holds(record)).count();
-            let mut lower_bound = std::mem::take(&mut self.by_holders[holders - 1]);
-            lower_bound.known.retain(|&tag| count(&|record| self.has_seen(record, tag, dots)) >= holders);
+            let mut lower_bound = std::mem::take(&mut self.by_holder_count[holder_count - 1]);
+            lower_bound
+                .known
+                .retain(|&tag| count(&|record| self.has_seen(record, tag, dots)) >= holder_count);
             lower_bound
                 .superseded
-                .retain(|&write| count(&|record| is_superseded(record, write, dots)) >= holders);
-            self.by_holders[holders - 1] = lower_bound;
+                .retain(|&write| count(&|record| is_superseded(record, write, dots)) >= holder_count);
+            self.by_holder_count[holder_count - 1] = lower_bound;
         }
         let all = node_records.iter().fold(Record::ABSENT, |all, record| all.merge(record));
         let survives = |tag: &u64| self.has_seen(&all, *tag, dots);
@@ -225,7 +230,7 @@ impl SiblingChecker {
     }
 
     /// Whether the operation's value has an expiry, or it wrote no value.
-    fn expires(&self, write: &u64) -> bool {
+    fn may_be_absent(&self, write: &u64) -> bool {
         self.requested.get(write).is_none_or(Option::is_some)
     }
 
@@ -233,17 +238,17 @@ impl SiblingChecker {
         for write in lower_bound.known.iter().filter(|write| !returned.contains(write)) {
             // Deletions return no value, and an expiring value may disappear slightly earlier on some node.
             ensure!(
-                self.replaced.contains(write) || self.expires(write) || self.is_merged,
+                self.possibly_superseded.contains(write) || self.may_be_absent(write) || self.is_merged,
                 "write #{write} is lost: no write superseded it, and the read returned {returned:?}"
             );
         }
         for write in lower_bound.known.iter().chain(returned) {
             let causal_past = self.causal_past.get(write);
-            if let Some(replaced) =
+            if let Some(stale_write) =
                 causal_past.and_then(|causal_past| causal_past.iter().find(|older| returned.contains(older)))
             {
                 return Err(format!(
-                    "write #{replaced} was returned although #{write} superseded it: {returned:?}"
+                    "write #{stale_write} was returned although #{write} superseded it: {returned:?}"
                 ));
             }
         }

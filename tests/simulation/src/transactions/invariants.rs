@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_storage::Version;
 
-use super::program::{ACCOUNTS, MARK_COUNT, Observations, Program, duplicates};
+use super::program::{ACCOUNTS, Observations, Program, REGISTER_COUNT, duplicates};
 use crate::checkers::ensure;
 use crate::queue::Micros;
 
@@ -32,7 +32,7 @@ pub(super) enum TransactionStatus {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Entry {
+struct HistoryEntry {
     program: Program,
     started_at: Micros,
     ended: Option<(Micros, TransactionStatus)>,
@@ -40,7 +40,7 @@ struct Entry {
     visible_at: Option<Micros>,
 }
 
-impl Entry {
+impl HistoryEntry {
     /// Whether a read that started at `since` must observe the entry (`true`) or must not (`false`). `None`
     /// if either is valid.
     fn must_be_seen(&self, since: Micros) -> Option<bool> {
@@ -64,21 +64,21 @@ impl Entry {
 /// The record of all requested transactions and commands.
 #[derive(Debug, Default)]
 pub(crate) struct TransactionChecker {
-    entries: BTreeMap<u64, Entry>,
+    entries: BTreeMap<u64, HistoryEntry>,
     jobs: usize,
     /// Jobs, and the lists that they were taken from.
-    moved: BTreeSet<(u64, usize)>,
+    moved_jobs: BTreeSet<(u64, usize)>,
     /// Each observed sequence value, with the time and whether the observing operation issued it.
-    numbers: Vec<(Micros, i64, bool)>,
+    sequence_values: Vec<(Micros, i64, bool)>,
     /// For each register, the versions that transactions read and wrote, and the versions of acknowledged
     /// plain writes.
-    marks: [MarkHistory; MARK_COUNT],
+    registers: [RegisterHistory; REGISTER_COUNT],
 }
 
 #[derive(Debug, Default)]
-struct MarkHistory {
-    changes: Vec<(Version, Version)>,
-    written: Vec<Version>,
+struct RegisterHistory {
+    updates: Vec<(Version, Version)>,
+    plain_writes: Vec<Version>,
 }
 
 type Verdict = Result<(), String>;
@@ -89,8 +89,8 @@ impl TransactionChecker {
     }
 
     pub(super) fn begin(&mut self, id: u64, program: Program, now: Micros) {
-        self.jobs += usize::from(program == Program::Push);
-        self.entries.insert(id, Entry { program, started_at: now, ended: None, visible_at: None });
+        self.jobs += usize::from(program == Program::PushJob);
+        self.entries.insert(id, HistoryEntry { program, started_at: now, ended: None, visible_at: None });
     }
 
     /// Records and checks that `id` ended at `now`. Its commit started at `since`, based on the given
@@ -98,32 +98,32 @@ impl TransactionChecker {
     pub(super) fn end(
         &mut self,
         id: u64,
-        end: TransactionStatus,
+        status: TransactionStatus,
         (since, now): (Micros, Micros),
         observed: &Observations,
         is_serializable: bool,
     ) -> Verdict {
         let Some(entry) = self.entries.get_mut(&id) else { return Ok(()) };
-        entry.ended = Some((now, end));
+        entry.ended = Some((now, status));
         let program = entry.program;
         ensure!(
-            end != TransactionStatus::Rejected || entry.visible_at.is_none(),
+            status != TransactionStatus::Rejected || entry.visible_at.is_none(),
             "a read returned the transaction, but it was reported as rejected"
         );
-        let TransactionStatus::Done(version) = end else { return Ok(()) };
-        if let (Program::Write { mark }, Some(version)) = (program, version) {
-            self.marks[mark].written.push(version);
+        let TransactionStatus::Done(version) = status else { return Ok(()) };
+        if let (Program::SetRegister { register }, Some(version)) = (program, version) {
+            self.registers[register].plain_writes.push(version);
         }
         if !is_serializable {
             return Ok(());
         }
-        for (mark_history, change) in self.marks.iter_mut().zip(&observed.marks) {
-            mark_history.changes.push(*change);
+        for (register_history, update) in self.registers.iter_mut().zip(&observed.registers) {
+            register_history.updates.push(*update);
         }
-        if let (Program::Move { from }, Some(job)) = (program, observed.moved) {
-            ensure!(self.moved.insert((job, from)), "job {job} was taken twice from list {from}");
+        if let (Program::MoveJob { from }, Some(job)) = (program, observed.moved_job) {
+            ensure!(self.moved_jobs.insert((job, from)), "job {job} was taken twice from list {from}");
         }
-        if let Some(number) = observed.number {
+        if let Some(number) = observed.sequence_value {
             self.check_sequence_value(program, number, (since, now))?;
         }
         self.check_snapshot(observed, (since, now))
@@ -171,32 +171,34 @@ impl TransactionChecker {
         number: i64,
         (since, now): (Micros, Micros),
     ) -> Verdict {
-        let adds = || {
+        let increments = || {
             self.entries
                 .values()
                 .filter(|entry| matches!(entry.program, Program::Increment | Program::IncrementByScript))
         };
-        let max = adds().filter(|entry| entry.must_be_seen(since) != Some(false)).count();
-        let min = adds().filter(|entry| entry.must_be_seen(since) == Some(true)).count();
+        let max = increments().filter(|entry| entry.must_be_seen(since) != Some(false)).count();
+        let min = increments().filter(|entry| entry.must_be_seen(since) == Some(true)).count();
         ensure!(
             (min..=max).contains(&(number as usize)),
             "the sequence is {number} after {min} to {max} increments"
         );
         // A read may return an in-doubt INCR that a later command does not observe (`docs/consistency.md`).
-        let is_in_doubt = |entry: &Entry| {
+        let is_in_doubt = |entry: &HistoryEntry| {
             entry.program == Program::Increment
                 && matches!(entry.ended, Some((_, TransactionStatus::InDoubt)))
         };
-        let has_in_doubt = adds().any(is_in_doubt);
-        let earlier =
-            self.numbers.iter().filter(|&&(at, _, is_issued)| at < since && (is_issued || !has_in_doubt));
+        let has_in_doubt = increments().any(is_in_doubt);
+        let earlier = self
+            .sequence_values
+            .iter()
+            .filter(|&&(at, _, is_issued)| at < since && (is_issued || !has_in_doubt));
         let (before, is_issued) =
             (earlier.map(|(_, number, _)| *number).max().unwrap_or(0), program != Program::ReadSequence);
         ensure!(number >= before + i64::from(is_issued), "the sequence is {number} after {before}");
-        let is_repeated =
-            is_issued && self.numbers.iter().any(|&(_, other, is_issued)| is_issued && other == number);
+        let is_repeated = is_issued
+            && self.sequence_values.iter().any(|&(_, other, is_issued)| is_issued && other == number);
         ensure!(!is_repeated, "sequence number {number} was issued twice");
-        self.numbers.push((now, number, is_issued));
+        self.sequence_values.push((now, number, is_issued));
         Ok(())
     }
 
@@ -216,12 +218,13 @@ impl TransactionChecker {
     fn check_accounts(&self, observed: &Observations, (since, now): (Micros, Micros)) -> Verdict {
         let ledger = |(_, ledger): &(i64, Vec<u64>)| ledger.iter().copied().collect();
         let ledgers: Vec<BTreeSet<u64>> = observed.accounts.iter().map(ledger).collect();
-        let has = |account: usize, id: &u64| ledgers[account].contains(id);
+        let ledger_contains = |account: usize, id: &u64| ledgers[account].contains(id);
         let mut balances = [(0, 0); ACCOUNTS];
         for (id, entry) in &self.entries {
             match entry.program {
                 Program::Transfer { from, to, amount, .. } => {
-                    let (expected, is_present) = (entry.must_be_seen(since), [has(from, id), has(to, id)]);
+                    let (expected, is_present) =
+                        (entry.must_be_seen(since), [ledger_contains(from, id), ledger_contains(to, id)]);
                     ensure!(
                         is_present[0] == is_present[1],
                         "transfer {id} is partially visible: {is_present:?} {entry:?}"
@@ -259,7 +262,7 @@ impl TransactionChecker {
         let repeated = duplicates(observed.lists.iter().flatten().copied());
         ensure!(repeated.is_empty(), "jobs {repeated:?} occur twice: {:?}", observed.lists);
         let all: BTreeSet<u64> = observed.lists.iter().flatten().copied().collect();
-        for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.program == Program::Push) {
+        for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.program == Program::PushJob) {
             let expected = entry.must_be_seen(since);
             let is_wrong = expected.is_some_and(|expected| expected != all.contains(id));
             ensure!(!is_wrong, "job {id} has the wrong visibility ({}): {entry:?}", all.contains(id));
@@ -274,7 +277,7 @@ impl TransactionChecker {
         for (id, entry) in &self.entries {
             if let (Program::Transfer { from, to, .. }, false) = (entry.program, observed.accounts.is_empty())
             {
-                let sets = [from, to].into_iter().filter(|account| super::program::is_set(*account));
+                let sets = [from, to].into_iter().filter(|account| super::program::has_set_ledger(*account));
                 let is_present: BTreeSet<bool> =
                     sets.map(|account| observed.accounts[account].1.contains(id)).collect();
                 ensure!(is_present.len() < 2, "transfer {id} was partially applied: {entry:?}");
@@ -288,12 +291,14 @@ impl TransactionChecker {
                 continue;
             }
             match entry.program {
-                Program::Push if !observed.lists.is_empty() => {
+                Program::PushJob if !observed.lists.is_empty() => {
                     ensure!(jobs.contains(id), "job {id} is lost: {entry:?}");
                 }
                 Program::Transfer { from, to, .. } if !observed.accounts.is_empty() => {
                     // The other accounts use a string as their ledger, which is last-write-wins.
-                    for account in [from, to].into_iter().filter(|account| super::program::is_set(*account)) {
+                    for account in
+                        [from, to].into_iter().filter(|account| super::program::has_set_ledger(*account))
+                    {
                         let is_present = observed.accounts[account].1.contains(id);
                         ensure!(is_present, "transfer {id} is lost from ledger {account}: {entry:?}");
                     }
@@ -305,15 +310,15 @@ impl TransactionChecker {
     }
 
     /// Checks for lost updates: no transaction overwrote an acknowledged write that it had not read.
-    pub(super) fn check_order(&self) -> Verdict {
-        for (mark, MarkHistory { changes, written }) in self.marks.iter().enumerate() {
-            let all = changes.iter().map(|(_, after)| after).chain(written);
+    pub(super) fn check_lost_updates(&self) -> Verdict {
+        for (register, RegisterHistory { updates, plain_writes }) in self.registers.iter().enumerate() {
+            let all = updates.iter().map(|(_, after)| after).chain(plain_writes);
             for version in all {
                 let skips_version = |(read, after): &&(Version, Version)| read < version && version < after;
-                let lost_update = changes.iter().find(skips_version);
+                let lost_update = updates.iter().find(skips_version);
                 ensure!(
                     lost_update.is_none(),
-                    "lost update: {version:?} of register {mark} is within {lost_update:?}"
+                    "lost update: {version:?} of register {register} is within {lost_update:?}"
                 );
             }
         }

@@ -12,16 +12,16 @@ use crate::random::Random;
 
 /// The number of accounts. Each has a ledger that lists the IDs of its transfers.
 pub(super) const ACCOUNTS: usize = 4;
-const LEDGERS: usize = ACCOUNTS;
+const FIRST_LEDGER: usize = ACCOUNTS;
 /// The key index of the first list that jobs move through.
-const LISTS: usize = LEDGERS + ACCOUNTS;
+const FIRST_LIST: usize = FIRST_LEDGER + ACCOUNTS;
 const LIST_COUNT: usize = 3;
 /// The key index of the first register: a string that all clients write, to detect lost updates.
-pub(super) const MARKS: usize = LISTS + LIST_COUNT;
-pub(super) const MARK_COUNT: usize = 2;
+pub(super) const FIRST_REGISTER: usize = FIRST_LIST + LIST_COUNT;
+pub(super) const REGISTER_COUNT: usize = 2;
 /// The key index of the counter that issues sequence numbers.
-const SEQUENCE: usize = MARKS + MARK_COUNT;
-pub(super) const KEYS: usize = SEQUENCE + 1;
+const SEQUENCE_KEY: usize = FIRST_REGISTER + REGISTER_COUNT;
+pub(super) const KEY_COUNT: usize = SEQUENCE_KEY + 1;
 /// The maximum number of jobs.
 const JOBS_MAX: usize = 150;
 
@@ -32,11 +32,11 @@ pub(super) enum Program {
     /// Reads all accounts and ledgers.
     Audit,
     /// Moves a job from one list to the next.
-    Move { from: usize },
+    MoveJob { from: usize },
     /// Reads all lists.
     ReadLists,
     /// Writes all registers.
-    Mark,
+    WriteAllRegisters,
     /// Reads an account's ledger, outside a transaction.
     ReadLedger { account: usize },
     /// INCRBY of an account, outside a transaction.
@@ -48,9 +48,9 @@ pub(super) enum Program {
     /// GET of the sequence, outside a transaction.
     ReadSequence,
     /// RPUSH of a new job, outside a transaction.
-    Push,
+    PushJob,
     /// SET of a register, outside a transaction.
-    Write { mark: usize },
+    SetRegister { register: usize },
 }
 
 /// The observations of a transaction.
@@ -63,22 +63,22 @@ pub(super) struct Observations {
     /// The jobs on each list.
     pub(super) lists: Vec<Vec<u64>>,
     /// The sequence value that it read or issued.
-    pub(super) number: Option<i64>,
+    pub(super) sequence_value: Option<i64>,
     /// The job that it has moved.
-    pub(super) moved: Option<u64>,
+    pub(super) moved_job: Option<u64>,
     /// For each register, the version that it read and the version that it wrote.
-    pub(super) marks: Vec<(Version, Version)>,
+    pub(super) registers: Vec<(Version, Version)>,
 }
 
 /// The name of the key with index `key`. It differs from all of the plan's keys. Registers are named
 /// `mark:N`; names determine placement, so changing one would change the run of every seed.
-pub(super) fn name(key: usize) -> Vec<u8> {
+pub(super) fn key_name(key: usize) -> Vec<u8> {
     match key {
-        0..LEDGERS => format!("account:{key}"),
-        LEDGERS..LISTS => format!("ledger:{}", key - LEDGERS),
-        LISTS..MARKS => format!("jobs:{}", key - LISTS),
-        SEQUENCE => "sequence".into(),
-        _ => format!("mark:{}", key - MARKS),
+        0..FIRST_LEDGER => format!("account:{key}"),
+        FIRST_LEDGER..FIRST_LIST => format!("ledger:{}", key - FIRST_LEDGER),
+        FIRST_LIST..FIRST_REGISTER => format!("jobs:{}", key - FIRST_LIST),
+        SEQUENCE_KEY => "sequence".into(),
+        _ => format!("mark:{}", key - FIRST_REGISTER),
     }
     .into_bytes()
 }
@@ -102,12 +102,12 @@ impl Program {
                 Program::Transfer { from: account, to, amount }
             }
             35..45 => Program::Audit,
-            45..60 => Program::Move { from: random.index(LIST_COUNT - 1) },
+            45..60 => Program::MoveJob { from: random.index(LIST_COUNT - 1) },
             60..68 => Program::ReadLists,
-            68..75 => Program::Mark,
+            68..75 => Program::WriteAllRegisters,
             75..84 => Program::Deposit { account, amount },
-            84..92 if jobs < JOBS_MAX => Program::Push,
-            _ => Program::Write { mark: random.index(MARK_COUNT) },
+            84..92 if jobs < JOBS_MAX => Program::PushJob,
+            _ => Program::SetRegister { register: random.index(REGISTER_COUNT) },
         }
     }
 
@@ -119,16 +119,16 @@ impl Program {
     /// The keys that the program reads or writes.
     pub(super) fn keys(self) -> Vec<usize> {
         match self {
-            Program::Transfer { from, to, .. } => vec![from, to, LEDGERS + from, LEDGERS + to],
-            Program::Audit => (0..LISTS).collect(),
-            Program::Move { from } => vec![LISTS + from, LISTS + from + 1],
-            Program::ReadLists => (LISTS..MARKS).collect(),
-            Program::Mark => (MARKS..SEQUENCE).collect(),
-            Program::Increment | Program::IncrementByScript | Program::ReadSequence => vec![SEQUENCE],
+            Program::Transfer { from, to, .. } => vec![from, to, FIRST_LEDGER + from, FIRST_LEDGER + to],
+            Program::Audit => (0..FIRST_LIST).collect(),
+            Program::MoveJob { from } => vec![FIRST_LIST + from, FIRST_LIST + from + 1],
+            Program::ReadLists => (FIRST_LIST..FIRST_REGISTER).collect(),
+            Program::WriteAllRegisters => (FIRST_REGISTER..SEQUENCE_KEY).collect(),
+            Program::Increment | Program::IncrementByScript | Program::ReadSequence => vec![SEQUENCE_KEY],
             Program::Deposit { account, .. } => vec![account],
-            Program::ReadLedger { account } => vec![LEDGERS + account],
-            Program::Push => vec![LISTS],
-            Program::Write { mark } => vec![MARKS + mark],
+            Program::ReadLedger { account } => vec![FIRST_LEDGER + account],
+            Program::PushJob => vec![FIRST_LIST],
+            Program::SetRegister { register } => vec![FIRST_REGISTER + register],
         }
     }
 
@@ -138,7 +138,7 @@ impl Program {
         match self {
             Program::Deposit { amount, .. } => Some(Rmw::Add { delta: amount }),
             Program::Increment => Some(Rmw::Add { delta: 1 }),
-            Program::Push => {
+            Program::PushJob => {
                 put_command(commands, b"rpush", [value].into_iter());
                 Some(Rmw::Collection { commands })
             }
@@ -152,42 +152,49 @@ impl Program {
         match self {
             Program::Transfer { from, to, amount } => {
                 for (account, delta) in [(from, -amount), (to, amount)] {
-                    add(write_set, account, delta, env);
+                    add_to_balance(write_set, account, delta, env);
                     append_to_ledger(write_set, account, id, env);
                 }
             }
             Program::Audit => {
-                let read = |account| (balance(write_set, account, env), ledger(write_set, account, env));
+                let read = |account| (read_integer(write_set, account, env), ledger(write_set, account, env));
                 observed.accounts = (0..ACCOUNTS).map(read).collect();
             }
-            Program::Move { from } => {
-                if let Some(CollectionReply::Bytes(job)) = command(write_set, LISTS + from, b"lpop", &[], env)
+            Program::MoveJob { from } => {
+                if let Some(CollectionReply::Bytes(job)) =
+                    command(write_set, FIRST_LIST + from, b"lpop", &[], env)
                 {
-                    observed.moved = marker_tags(&job).first().copied();
-                    command(write_set, LISTS + from + 1, b"rpush", &[&job], env);
+                    observed.moved_job = marker_tags(&job).first().copied();
+                    command(write_set, FIRST_LIST + from + 1, b"rpush", &[&job], env);
                 }
             }
             Program::ReadLists => {
-                let read = |list| array(command(write_set, list, b"lrange", &[b"0", b"-1"], env));
-                observed.lists = (LISTS..MARKS).map(read).collect();
+                let read = |list| tags_in_reply(command(write_set, list, b"lrange", &[b"0", b"-1"], env));
+                observed.lists = (FIRST_LIST..FIRST_REGISTER).map(read).collect();
             }
-            Program::Mark => {
-                let version = |write_set: &WriteSet, mark| {
-                    write_set.get(KeyRef::new(0, &name(mark))).map(gyre_storage::Record::newest_version)
+            Program::WriteAllRegisters => {
+                let version = |write_set: &WriteSet, register| {
+                    write_set
+                        .get(KeyRef::new(0, &key_name(register)))
+                        .map(gyre_storage::Record::newest_version)
                 };
-                for mark in MARKS..SEQUENCE {
-                    let before = version(write_set, mark).unwrap_or_default();
-                    set(write_set, mark, &value(id), env);
-                    observed.marks.push((before, version(write_set, mark).unwrap_or_default()));
+                for register in FIRST_REGISTER..SEQUENCE_KEY {
+                    let before = version(write_set, register).unwrap_or_default();
+                    set(write_set, register, &value(id), env);
+                    observed.registers.push((before, version(write_set, register).unwrap_or_default()));
                 }
             }
             Program::ReadLedger { account } => observed.ledger = ledger(write_set, account, env),
-            Program::ReadSequence => observed.number = Some(balance(write_set, SEQUENCE, env)),
-            Program::IncrementByScript => {
-                let number = *observed.number.insert(balance(write_set, SEQUENCE, env) + 1);
-                set(write_set, SEQUENCE, number.to_string().as_bytes(), env);
+            Program::ReadSequence => {
+                observed.sequence_value = Some(read_integer(write_set, SEQUENCE_KEY, env));
             }
-            Program::Deposit { .. } | Program::Increment | Program::Push | Program::Write { .. } => {}
+            Program::IncrementByScript => {
+                let sequence_value =
+                    *observed.sequence_value.insert(read_integer(write_set, SEQUENCE_KEY, env) + 1);
+                set(write_set, SEQUENCE_KEY, sequence_value.to_string().as_bytes(), env);
+            }
+            Program::Deposit { .. } | Program::Increment | Program::PushJob | Program::SetRegister { .. } => {
+            }
         }
         observed
     }
@@ -195,13 +202,13 @@ impl Program {
 
 fn apply_rmw(write_set: &mut WriteSet, key: usize, rmw: &Rmw<'_>, env: &WriteSetEnv<'_>) -> RmwReply {
     write_set
-        .apply_rmw(KeyRef::new(0, &name(key)), rmw, env)
+        .apply_rmw(KeyRef::new(0, &key_name(key)), rmw, env)
         .expect("the key was read, and has the right type")
 }
 
 fn set(write_set: &mut WriteSet, key: usize, value: &[u8], env: &WriteSetEnv<'_>) {
     let (condition, expiry) = (SetCondition::Always, ExpiryChange::Clear);
-    apply_rmw(write_set, key, &Rmw::Set { value, form: None, condition, expiry, get: false }, env);
+    apply_rmw(write_set, key, &Rmw::Set { value, encoding: None, condition, expiry, get: false }, env);
 }
 
 /// Runs one command on a collection and returns its reply.
@@ -221,28 +228,28 @@ fn command(
 }
 
 /// The operation tags in the strings of an array or set reply.
-fn array(reply: Option<CollectionReply>) -> Vec<u64> {
+fn tags_in_reply(reply: Option<CollectionReply>) -> Vec<u64> {
     let (Some(CollectionReply::Array(members)) | Some(CollectionReply::Set(members))) = reply else {
         return Vec::new();
     };
-    let name = |member| {
+    let first_tag = |member| {
         if let CollectionReply::Bytes(bytes) = member { marker_tags(&bytes).first().copied() } else { None }
     };
-    members.into_iter().filter_map(name).collect()
+    members.into_iter().filter_map(first_tag).collect()
 }
 
-fn balance(write_set: &WriteSet, account: usize, env: &WriteSetEnv<'_>) -> i64 {
+fn read_integer(write_set: &WriteSet, account: usize, env: &WriteSetEnv<'_>) -> i64 {
     let text = write_set
-        .get(KeyRef::new(0, &name(account)))
+        .get(KeyRef::new(0, &key_name(account)))
         .and_then(|record| record.view(env.now))
         .and_then(ValueView::text);
     text.map_or(0, |text| String::from_utf8_lossy(&text).parse().expect("an account balance is a number"))
 }
 
 /// Even-numbered accounts are changed by GET and SET, others by INCRBY.
-fn add(write_set: &mut WriteSet, account: usize, delta: i64, env: &WriteSetEnv<'_>) {
+fn add_to_balance(write_set: &mut WriteSet, account: usize, delta: i64, env: &WriteSetEnv<'_>) {
     if account.is_multiple_of(2) {
-        let after = balance(write_set, account, env) + delta;
+        let after = read_integer(write_set, account, env) + delta;
         set(write_set, account, after.to_string().as_bytes(), env);
     } else {
         apply_rmw(write_set, account, &Rmw::Add { delta }, env);
@@ -250,13 +257,13 @@ fn add(write_set: &mut WriteSet, account: usize, delta: i64, env: &WriteSetEnv<'
 }
 
 /// Even-numbered accounts have a set as their ledger, others a string.
-pub(super) fn is_set(account: usize) -> bool {
+pub(super) fn has_set_ledger(account: usize) -> bool {
     account.is_multiple_of(2)
 }
 
 fn append_to_ledger(write_set: &mut WriteSet, account: usize, id: u64, env: &WriteSetEnv<'_>) {
-    let (key, value) = (LEDGERS + account, value(id));
-    if is_set(account) {
+    let (key, value) = (FIRST_LEDGER + account, value(id));
+    if has_set_ledger(account) {
         command(write_set, key, b"sadd", &[&value], env);
     } else {
         apply_rmw(write_set, key, &Rmw::Append { value: &value, bytes_max: STRING_BYTES_MAX }, env);
@@ -264,10 +271,10 @@ fn append_to_ledger(write_set: &mut WriteSet, account: usize, id: u64, env: &Wri
 }
 
 fn ledger(write_set: &mut WriteSet, account: usize, env: &WriteSetEnv<'_>) -> Vec<u64> {
-    if is_set(account) {
-        return array(command(write_set, LEDGERS + account, b"smembers", &[], env));
+    if has_set_ledger(account) {
+        return tags_in_reply(command(write_set, FIRST_LEDGER + account, b"smembers", &[], env));
     }
-    let record = write_set.get(KeyRef::new(0, &name(LEDGERS + account)));
+    let record = write_set.get(KeyRef::new(0, &key_name(FIRST_LEDGER + account)));
     let text = record.and_then(|record| record.view(env.now)).and_then(ValueView::text);
     text.map_or_else(Vec::new, |text| marker_tags(&text))
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{CommitOp, DECIDING, PREPARING, Participant, Phase, REPAIRING, Target};
+use super::{CommitOp, DECIDING, KeyProgress, PREPARING, Participant, Phase, SENDING_ROWS};
 use crate::coordinator::context::Context;
 use crate::coordinator::operation::{Action, Content, Response};
 use crate::coordinator::shell::Ticket;
@@ -22,7 +22,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The outstanding requests to one node to store rows.
 #[derive(Debug, Default)]
-pub(super) struct Repairs {
+pub(super) struct RowRequests {
     /// The number of outstanding requests in each round.
     outstanding: BTreeMap<u8, usize>,
     /// The round of the latest request.
@@ -31,10 +31,10 @@ pub(super) struct Repairs {
     has_failed: bool,
 }
 
-impl Repairs {
+impl RowRequests {
     /// Registers a request, and returns its round. Rounds are reused only when all have been used.
     fn add(&mut self) -> u8 {
-        self.round = self.round.wrapping_add(1).max(REPAIRING);
+        self.round = self.round.wrapping_add(1).max(SENDING_ROWS);
         *self.outstanding.entry(self.round).or_default() += 1;
         self.round
     }
@@ -56,34 +56,36 @@ impl Repairs {
 
 impl CommitOp {
     /// Starts the apply phase of a committed transaction.
-    pub(super) fn committed(&mut self, cx: &mut Context<'_>) -> Action {
+    pub(super) fn begin_apply(&mut self, cx: &mut Context<'_>) -> Action {
         self.phase = Phase::Applying(cx.now.mono);
         let local = cx.env.config.node;
         if self.members.is_some()
-            && self.participants.get(&local).is_none_or(|own| *own == Participant::Rejected)
+            && self.participants.get(&local).is_none_or(|state| *state == Participant::Rejected)
         {
             // This node's entry holds only the locks.
-            cx.env.cancel(cx.shell, cx.now.mono, self.id);
+            cx.env.cancel_intent(cx.shell, cx.now.mono, self.id);
         }
-        let mut others = BTreeSet::new();
-        for target in &mut self.targets {
-            for (index, node) in target
+        let mut non_participants = BTreeSet::new();
+        for progress in &mut self.key_progress {
+            for (index, node) in progress
                 .replicas
                 .iter()
-                .filter(|&(_, node)| target.participant_index(node).is_none())
+                .filter(|&(_, node)| progress.participant_index(node).is_none())
                 .collect::<Vec<_>>()
             {
-                if target.replicas.is_reachable(index) {
-                    others.insert(node);
+                if progress.replicas.is_reachable(index) {
+                    non_participants.insert(node);
                 } else {
-                    target.written.fail(index);
+                    progress.written.fail(index);
                 }
             }
         }
-        others.into_iter().for_each(|node| self.send_rows(cx, node, false));
-        Vec::from_iter(self.participants.keys().copied()).into_iter().for_each(|node| self.deliver(cx, node));
-        for (part, Target { replicas, .. }) in
-            self.writes().filter(|(_, target)| target.replicas.index_of(local).is_some())
+        non_participants.into_iter().for_each(|node| self.send_rows(cx, node, false));
+        Vec::from_iter(self.participants.keys().copied())
+            .into_iter()
+            .for_each(|node| self.send_decision_or_rows(cx, node));
+        for (part, KeyProgress { replicas, .. }) in
+            self.written_parts().filter(|(_, progress)| progress.replicas.index_of(local).is_some())
         {
             for index in (0..replicas.len()).filter(|&index| replicas.is_absent(index)) {
                 cx.shell.store_hint(replicas.owner(index), part.key(), part.rows.newest_version());
@@ -93,19 +95,25 @@ impl CommitOp {
     }
 
     /// Sends the participant `node` the decision or the rows, depending on its state.
-    pub(super) fn deliver(&mut self, cx: &mut Context<'_>, node: NodeId) {
+    pub(super) fn send_decision_or_rows(&mut self, cx: &mut Context<'_>, node: NodeId) {
         match self.participants.get(&node) {
             Some(Participant::Prepared) => {
                 self.participants.insert(node, Participant::Applying);
                 let (request, step) = (cx.op.request(DECIDING), PaxosRequest::Decide(Decision::Commit));
                 let reply = if cx.is_self(node) {
-                    cx.env.vote(cx.shell, cx.now.mono, (self.id, None), step, Requester::Local(request))
+                    cx.env.handle_paxos_request(
+                        cx.shell,
+                        cx.now.mono,
+                        (self.id, None),
+                        step,
+                        Requester::Local(request),
+                    )
                 } else {
                     let message = Message::Paxos { request, transaction: self.id, step, members: None };
                     (!cx.shell.send(node, &message)).then_some(Content::PeerLost)
                 };
                 if let Some(content) = reply {
-                    self.count(cx, &Response { from: node, round: DECIDING, content });
+                    self.record_reply(cx, &Response { from: node, round: DECIDING, content });
                 }
             }
             Some(Participant::Rejected) => self.send_rows(cx, node, true),
@@ -116,50 +124,53 @@ impl CommitOp {
     /// Sends `node` the rows of the keys that it stores: if `is_participant`, those for which it is a
     /// participant, otherwise the rest.
     fn send_rows(&mut self, cx: &mut Context<'_>, node: NodeId, is_participant: bool) {
-        let repairs = self.repairs.entry(node).or_default();
-        for (part, target) in self.parts.iter().zip(&mut self.targets).filter(|(part, _)| part.writes()) {
-            let position = target.replicas.index_of(node);
-            let Some(index) = position.filter(|_| target.participant_index(node).is_some() == is_participant)
+        let requests = self.row_requests.entry(node).or_default();
+        for (part, progress) in
+            self.parts.iter().zip(&mut self.key_progress).filter(|(part, _)| part.writes())
+        {
+            let position = progress.replicas.index_of(node);
+            let Some(index) =
+                position.filter(|_| progress.participant_index(node).is_some() == is_participant)
             else {
                 continue;
             };
             let key = part.key();
             let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, key);
             if cx.is_self(node) {
-                part.rows.each_row(key, |row| cx.shell.apply(Ticket::Op(cx.op.request(repairs.add())), row));
+                part.rows.each_row(key, |row| cx.shell.apply(Ticket::Op(cx.op.request(requests.add())), row));
             } else {
-                let round = repairs.add();
+                let round = requests.add();
                 let request = cx.op.request(round);
                 if !cx.send(node, &Message::Repair { request, key, record: part.rows.clone() }) {
-                    repairs.remove(round);
-                    target.written.fail(index);
+                    requests.remove(round);
+                    progress.written.fail(index);
                     continue;
                 }
             }
-            if target.replicas.is_fallback(index) {
-                cx.store_hint_on(node, target.replicas.owner(index), part.rows.newest_version());
+            if progress.replicas.is_fallback(index) {
+                cx.store_hint_on(node, progress.replicas.owner(index), part.rows.newest_version());
             }
         }
     }
 
     /// Handles a node's reply to rows that it was sent. The quorums are checked only after its last reply,
     /// because checking after each would take time quadratic in the number of keys.
-    pub(super) fn repaired(&mut self, cx: &mut Context<'_>, response: &Response) -> Action {
+    pub(super) fn on_rows_reply(&mut self, cx: &mut Context<'_>, response: &Response) -> Action {
         let node = response.from;
-        let Some(repairs) = self.repairs.get_mut(&node) else { return Action::Wait };
-        if !repairs.remove(response.round) {
+        let Some(requests) = self.row_requests.get_mut(&node) else { return Action::Wait };
+        if !requests.remove(response.round) {
             return Action::Wait;
         }
-        repairs.has_failed |= !matches!(response.content, Content::Applied | Content::Superseded { .. });
-        if repairs.is_waiting() {
+        requests.has_failed |= !matches!(response.content, Content::Applied | Content::Superseded { .. });
+        if requests.is_waiting() {
             return Action::Wait;
         }
-        let is_stored = !repairs.has_failed;
+        let is_stored = !requests.has_failed;
         let has_rejected = self.participants.get(&node) == Some(&Participant::Rejected);
-        self.for_each_key_of(node, |target, index| {
-            match (target.participant_index(node).is_none() || has_rejected, is_stored) {
-                (true, true) if !target.written.has_failed(index) => target.written.ack(index),
-                (true, _) => target.written.fail(index),
+        self.for_each_key_of(node, |progress, index| {
+            match (progress.participant_index(node).is_none() || has_rejected, is_stored) {
+                (true, true) if !progress.written.has_failed(index) => progress.written.ack(index),
+                (true, _) => progress.written.fail(index),
                 (false, _) => {}
             }
         });
@@ -181,7 +192,7 @@ impl CommitOp {
                 Participant::Prepared => {}
                 _ => continue,
             }
-            self.deliver(cx, node);
+            self.send_decision_or_rows(cx, node);
         }
     }
 
@@ -190,21 +201,21 @@ impl CommitOp {
         let is_busy = |participant: &Participant| {
             !matches!(participant, Participant::Applied | Participant::Rejected | Participant::Lost)
         };
-        if self.repairs.get(&local).is_some_and(Repairs::is_waiting)
+        if self.row_requests.get(&local).is_some_and(RowRequests::is_waiting)
             || self.participants.get(&local).is_some_and(is_busy)
         {
             return Action::Wait;
         }
         self.locks.release(cx.shell);
         if self.is_finished {
-            let has_all_replies =
-                !self.repairs.values().any(Repairs::is_waiting) && !self.participants.values().any(is_busy);
+            let has_all_replies = !self.row_requests.values().any(RowRequests::is_waiting)
+                && !self.participants.values().any(is_busy);
             return if has_all_replies { Action::Remove } else { Action::Wait };
         }
-        if self.writes().any(|(_, target)| target.written.status() == QuorumStatus::Lost) {
+        if self.written_parts().any(|(_, progress)| progress.written.status() == QuorumStatus::Lost) {
             return self.time_out();
         }
-        if self.writes().all(|(_, target)| target.written.status() == QuorumStatus::Met) {
+        if self.written_parts().all(|(_, progress)| progress.written.status() == QuorumStatus::Met) {
             return Action::Finish(Outcome::Committed);
         }
         Action::Wait
@@ -225,7 +236,7 @@ impl CommitOp {
     /// For each replica that may lack a key's rows, stores a hint on a node that has them.
     fn store_missing_hints(&self, cx: &mut Context<'_>) {
         let local = cx.env.config.node;
-        for (part, Target { replicas, written, .. }) in self.writes() {
+        for (part, KeyProgress { replicas, written, .. }) in self.written_parts() {
             if written.acked() == 0 || !replicas.has_absent() && written.is_unanimous() {
                 continue;
             }

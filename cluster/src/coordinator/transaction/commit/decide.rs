@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{CommitOp, DECIDING, PREPARING, Participant, Phase, Target, VOTING};
+use super::{CommitOp, DECIDING, KeyProgress, PREPARING, Participant, Phase, VOTING};
 use crate::coordinator::context::Context;
 use crate::coordinator::operation::{Action, Content, Response};
 use crate::coordinator::transaction::participant::Requester;
@@ -13,24 +13,26 @@ use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::ring::bit;
 use crate::transaction::paxos::{Ballot, Decision, NextStep, PaxosReply, PaxosRequest, Proposer};
-use crate::transaction::{Intent, Members, Part};
+use crate::transaction::{Intent, Part, TransactionMembers};
 
 impl CommitOp {
     /// Asks the participants to prepare.
     pub(super) fn prepare(&mut self, cx: &mut Context<'_>) -> Action {
-        if !self.is_fresh && self.may_have_missed_rows(cx) {
-            return self.retry_fresh(cx);
+        if !self.has_fresh_reads && self.may_have_missed_rows(cx) {
+            return self.retry_with_fresh_reads(cx);
         }
         self.phase = Phase::Preparing;
-        for Target { replicas, participants, .. } in &self.targets {
+        for KeyProgress { replicas, participants, .. } in &self.key_progress {
             let nodes = replicas.iter().filter(|(index, _)| participants & bit(*index) != 0);
             self.participants.extend(nodes.map(|(_, node)| (node, Participant::Preparing)));
         }
         self.members = self.choose_members(cx);
-        let (started_at, quorums, members) = (self.rank.hlc, self.levels.quorums, self.members.clone());
-        let bytes: usize = self.writes().map(|(part, _)| part.rows.bytes() + part.key().key.len()).sum();
+        let (started_at, quorum_mode, members) =
+            (self.rank.hlc, self.levels.quorum_mode, self.members.clone());
+        let bytes: usize =
+            self.written_parts().map(|(part, _)| part.rows.bytes() + part.key().key.len()).sum();
         let total_bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let header = Intent { id: self.id, started_at, total_bytes, quorums, members, parts: Vec::new() };
+        let header = Intent { id: self.id, started_at, total_bytes, quorum_mode, members, parts: Vec::new() };
         let (local, request) = (cx.env.config.node, cx.op.request(PREPARING));
         self.register(cx, &header, bytes);
         // Participants of all keys share one encoding.
@@ -39,8 +41,9 @@ impl CommitOp {
             let reply = if node == local {
                 Some(if self.is_abstaining { Content::Failed(Reason::Storage) } else { Content::Prepared })
             } else {
-                let has_all = self.targets.iter().all(|target| target.participant_index(node).is_some());
-                let subset = (!has_all).then(|| header.encode_with(self.parts_of(node)));
+                let has_all_keys =
+                    self.key_progress.iter().all(|progress| progress.participant_index(node).is_some());
+                let subset = (!has_all_keys).then(|| header.encode_with(self.parts_of(node)));
                 let bytes = subset.as_ref().unwrap_or_else(|| {
                     shared_encoding.get_or_insert_with(|| header.encode_with(self.parts.iter()))
                 });
@@ -48,7 +51,7 @@ impl CommitOp {
                     .then_some(Content::Failed(Reason::Overloaded))
             };
             if let Some(content) = reply {
-                self.count(cx, &Response { from: node, round: PREPARING, content });
+                self.record_reply(cx, &Response { from: node, round: PREPARING, content });
             }
         }
         if self.participants.keys().any(|&node| node != local) {
@@ -60,9 +63,9 @@ impl CommitOp {
     /// Whether the majority that validates the keys may lack rows that a read at the read level would return.
     fn may_have_missed_rows(&self, cx: &Context<'_>) -> bool {
         let read = self.levels.read;
-        self.parts.iter().zip(&self.targets).any(|(part, target)| {
-            let mut replicas = target.replicas;
-            cx.env.add_hint_holders(&mut replicas, part.key(), self.levels.quorums);
+        self.parts.iter().zip(&self.key_progress).any(|(part, progress)| {
+            let mut replicas = progress.replicas;
+            cx.env.add_hint_holders(&mut replicas, part.key(), self.levels.quorum_mode);
             read > Consistency::Quorum
                 || read > Consistency::One && !part.is_validated
                 || replicas.has_stale()
@@ -70,25 +73,27 @@ impl CommitOp {
     }
 
     fn parts_of(&self, node: NodeId) -> impl Iterator<Item = &Part> {
-        let parts = self.parts.iter().zip(&self.targets);
-        parts.filter(move |(_, target)| target.participant_index(node).is_some()).map(|(part, _)| part)
+        let parts = self.parts.iter().zip(&self.key_progress);
+        parts.filter(move |(_, progress)| progress.participant_index(node).is_some()).map(|(part, _)| part)
     }
 
     /// Chooses the replicas of one key as the acceptors. Prefers a key that this node replicates, since the
     /// local vote saves a round.
-    fn choose_members(&self, cx: &Context<'_>) -> Option<Members> {
+    fn choose_members(&self, cx: &Context<'_>) -> Option<TransactionMembers> {
         let local = cx.env.config.node;
-        self.writes().find(|(_, target)| target.participants != 0)?;
-        let candidates = self.parts.iter().zip(&self.targets).filter(|(_, target)| target.participants != 0);
-        let (part, target) = candidates
-            .min_by_key(|(part, target)| (!part.is_validated, target.participant_index(local).is_none()))?;
-        let replicas = target.replicas.owners_only();
+        self.written_parts().find(|(_, progress)| progress.participants != 0)?;
+        let candidates =
+            self.parts.iter().zip(&self.key_progress).filter(|(_, progress)| progress.participants != 0);
+        let (part, progress) = candidates.min_by_key(|(part, progress)| {
+            (!part.is_validated, progress.participant_index(local).is_none())
+        })?;
+        let replicas = progress.replicas.current_owners_only();
         let acceptors: Vec<NodeId> = if part.is_validated {
             (0..replicas.len()).map(|index| replicas.owner(index)).collect()
         } else {
             replicas
                 .iter()
-                .filter(|(index, _)| target.participants & bit(*index) != 0)
+                .filter(|(index, _)| progress.participants & bit(*index) != 0)
                 .map(|(_, node)| node)
                 .collect()
         };
@@ -96,7 +101,7 @@ impl CommitOp {
             self.participants.keys().chain(&acceptors).copied().chain([local]).collect();
         nodes.sort_unstable();
         nodes.dedup();
-        Some(Members { acceptors, nodes, slot: part.key().slot(), epoch: cx.env.epoch })
+        Some(TransactionMembers { acceptors, nodes, slot: part.key().slot(), epoch: cx.env.epoch })
     }
 
     /// Adds the transaction to this node's table, before any other node can know of it. The entry takes over
@@ -108,18 +113,21 @@ impl CommitOp {
         let is_one_batch = members.nodes == [local] && !parts.iter().any(|part| cx.env.is_large(part));
         let unlogged = (!parts.is_empty() && !is_one_batch).then(|| header.encode_with(parts.iter()));
         let intent = HeldIntent { parts, locks: std::mem::take(&mut self.locks), unlogged };
-        let mut entry = Entry::new(members, Some(intent), cx.env.timing(cx.now.mono, bytes));
-        entry.outcome = Some(Arc::clone(&self.learned));
+        let mut entry = Entry::new(members, Some(intent), cx.env.new_timing(cx.now.mono, bytes));
+        entry.learned_decision = Some(Arc::clone(&self.learned_decision));
         self.allowed_until = cx.now.mono + 2 * cx.env.time_to_write(bytes);
-        assert!(cx.env.register(cx.now.mono, self.id, entry).is_none(), "transaction IDs are unique");
+        assert!(
+            cx.env.register_transaction(cx.now.mono, self.id, entry).is_none(),
+            "transaction IDs are unique"
+        );
     }
 
     /// Records a reply to a prepare, a vote or a decision, or the loss of a node.
-    pub(super) fn count(&mut self, cx: &mut Context<'_>, response: &Response) {
+    pub(super) fn record_reply(&mut self, cx: &mut Context<'_>, response: &Response) {
         let (node, content) = (response.from, &response.content);
         if matches!(content, Content::PeerLost) {
-            self.repairs.remove(&node);
-            self.for_each_key_of(node, |target, index| target.written.fail(index));
+            self.row_requests.remove(&node);
+            self.for_each_key_of(node, |progress, index| progress.written.fail(index));
         }
         let Some(&current) = self.participants.get(&node) else { return };
         let next = match (current, response.round, content) {
@@ -148,27 +156,27 @@ impl CommitOp {
             self.prepared_at_proposal.push(node);
         }
         let is_in_doubt = matches!(content, Content::Failed(Reason::InDoubt));
-        for target in &mut self.targets {
-            let Some(index) = target.participant_index(node) else { continue };
+        for progress in &mut self.key_progress {
+            let Some(index) = progress.participant_index(node) else { continue };
             match next {
-                Participant::Prepared => target.prepared.ack(index),
-                Participant::Applied => target.written.ack(index),
-                _ => target.prepared.fail(index),
+                Participant::Prepared => progress.prepared.ack(index),
+                Participant::Applied => progress.written.ack(index),
+                _ => progress.prepared.fail(index),
             }
-            target.in_doubt |= if is_in_doubt { bit(index) } else { 0 };
+            progress.in_doubt |= if is_in_doubt { bit(index) } else { 0 };
         }
         if current == Participant::Voting {
             self.count_vote(node, if let Content::Voted(reply) = content { Some(*reply) } else { None });
         }
         if matches!(self.phase, Phase::Applying(_)) {
-            self.deliver(cx, node);
+            self.send_decision_or_rows(cx, node);
         }
     }
 
-    pub(super) fn for_each_key_of(&mut self, node: NodeId, mut visit: impl FnMut(&mut Target, usize)) {
-        for target in &mut self.targets {
-            if let Some(index) = target.replicas.index_of(node) {
-                visit(target, index);
+    pub(super) fn for_each_key_of(&mut self, node: NodeId, mut visit: impl FnMut(&mut KeyProgress, usize)) {
+        for progress in &mut self.key_progress {
+            if let Some(index) = progress.replicas.index_of(node) {
+                visit(progress, index);
             }
         }
     }
@@ -190,7 +198,7 @@ impl CommitOp {
         {
             match participant {
                 Participant::Preparing => {
-                    self.for_each_key_of(node, |target, index| target.prepared.fail(index));
+                    self.for_each_key_of(node, |progress, index| progress.prepared.fail(index));
                 }
                 Participant::Voting => self.count_vote(node, None),
                 _ => {}
@@ -199,68 +207,68 @@ impl CommitOp {
     }
 
     pub(super) fn advance_preparing(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.targets.iter().any(|target| {
-            !target.prepared.without_replies().is_met_with(target.participants & !target.in_doubt)
-                && target.in_doubt != 0
+        if self.key_progress.iter().any(|progress| {
+            !progress.prepared.without_replies().is_met_with(progress.participants & !progress.in_doubt)
+                && progress.in_doubt != 0
         }) {
             return Action::fail(Failure::InDoubt);
         }
-        if self.targets.iter().any(|target| target.prepared.status() == QuorumStatus::Lost)
-            || self.learned.get().is_some()
+        if self.key_progress.iter().any(|progress| progress.prepared.status() == QuorumStatus::Lost)
+            || self.learned_decision.get().is_some()
         {
-            return self.retry_fresh(cx);
+            return self.retry_with_fresh_reads(cx);
         }
-        if self.targets.iter().any(|target| target.prepared.status() == QuorumStatus::Pending) {
+        if self.key_progress.iter().any(|progress| progress.prepared.status() == QuorumStatus::Pending) {
             return Action::Wait;
         }
-        if self.writes().next().is_none() {
+        if self.written_parts().next().is_none() {
             return Action::Finish(Outcome::Committed);
         }
-        let Some(members) = &self.members else { return self.committed(cx) };
+        let Some(members) = &self.members else { return self.begin_apply(cx) };
         if cx.now.mono > self.allowed_until + cx.env.config.timeout {
             // This process was paused. Recovery may have aborted the transaction and deleted its records
             // without this node's acknowledgment.
-            return self.retry_fresh(cx);
+            return self.retry_with_fresh_reads(cx);
         }
         let local = cx.env.config.node;
         self.phase = Phase::Persisting;
         // An acceptor that is not a participant has a full or failed store.
         let is_voting =
-            |own: &Participant| *own == Participant::Prepared || members.acceptors.contains(&local);
+            |state: &Participant| *state == Participant::Prepared || members.acceptors.contains(&local);
         if !self.participants.get(&local).is_some_and(is_voting) {
             return self.propose(cx, None);
         }
         let step = PaxosRequest::Commit { is_decisive: members.acceptors == [local] };
-        match cx.env.vote(
+        match cx.env.handle_paxos_request(
             cx.shell,
             cx.now.mono,
             (self.id, None),
             step,
             Requester::Local(cx.op.request(VOTING)),
         ) {
-            Some(content) => self.persisted(cx, &content),
+            Some(content) => self.on_persisted(cx, &content),
             None => Action::Wait,
         }
     }
 
     /// Handles the result of persisting this node's intent and vote.
-    pub(super) fn persisted(&mut self, cx: &mut Context<'_>, content: &Content) -> Action {
-        match (content, self.learned.get()) {
+    pub(super) fn on_persisted(&mut self, cx: &mut Context<'_>, content: &Content) -> Action {
+        match (content, self.learned_decision.get()) {
             (Content::Voted(PaxosReply::Decided(Decision::Commit)), Some(Decision::Commit)) => {
                 let (from, content) =
                     (cx.env.config.node, Content::Voted(PaxosReply::Decided(Decision::Commit)));
-                self.participants.entry(from).and_modify(|own| *own = Participant::Voting);
-                self.count(cx, &Response { from, round: VOTING, content });
-                self.committed(cx)
+                self.participants.entry(from).and_modify(|state| *state = Participant::Voting);
+                self.record_reply(cx, &Response { from, round: VOTING, content });
+                self.begin_apply(cx)
             }
-            (_, Some(Decision::Commit)) => self.committed(cx),
+            (_, Some(Decision::Commit)) => self.begin_apply(cx),
             (Content::Voted(reply @ (PaxosReply::Accepted(_) | PaxosReply::Abstained)), None) => {
                 self.propose(cx, Some(*reply))
             }
             // After a failed write, the vote may or may not be on disk.
             (Content::Failed(Reason::Storage | Reason::DiskFull { .. }), _) => self.time_out(),
             // A recovery has preempted ballot zero, so this node has not voted.
-            _ => self.retry_fresh(cx),
+            _ => self.retry_with_fresh_reads(cx),
         }
     }
 
@@ -268,9 +276,9 @@ impl CommitOp {
     /// transaction may have been aborted and forgotten.
     fn propose(&mut self, cx: &mut Context<'_>, own_vote: Option<PaxosReply>) -> Action {
         // Another worker may serve a recovery at any moment.
-        match self.learned.get() {
-            Some(Decision::Commit) => return self.committed(cx),
-            Some(Decision::Abort) => return self.retry_fresh(cx),
+        match self.learned_decision.get() {
+            Some(Decision::Commit) => return self.begin_apply(cx),
+            Some(Decision::Abort) => return self.retry_with_fresh_reads(cx),
             None => {}
         }
         let acceptors =
@@ -299,15 +307,19 @@ impl CommitOp {
         };
         // A decision that this node has acknowledged takes precedence: after that the records may be deleted,
         // and other nodes presume an abort.
-        match self.learned.get().map_or_else(|| proposer.advance(), |decision| NextStep::Decided(*decision)) {
-            NextStep::Decided(Decision::Commit) => self.committed(cx),
+        match self
+            .learned_decision
+            .get()
+            .map_or_else(|| proposer.advance(), |decision| NextStep::Decided(*decision))
+        {
+            NextStep::Decided(Decision::Commit) => self.begin_apply(cx),
             // Records are deleted without the acknowledgment of a node that is outside the ring.
             NextStep::Decided(Decision::Abort) if !cx.env.ring.contains(cx.env.config.node) => {
                 self.time_out()
             }
-            NextStep::Decided(Decision::Abort) => self.retry_fresh(cx),
+            NextStep::Decided(Decision::Abort) => self.retry_with_fresh_reads(cx),
             NextStep::Failed => {
-                cx.env.expedite(cx.now.mono, self.id);
+                cx.env.expedite_recovery(cx.now.mono, self.id);
                 Action::Wait
             }
             NextStep::Pending => Action::Wait,
@@ -318,7 +330,7 @@ impl CommitOp {
     /// Aborts the transaction: discards all intents and releases all locks.
     pub(super) fn cancel(&mut self, cx: &mut Context<'_>) {
         debug_assert_ne!(
-            self.learned.get(),
+            self.learned_decision.get(),
             Some(&Decision::Commit),
             "a committed transaction must not be canceled"
         );
@@ -332,7 +344,7 @@ impl CommitOp {
             }
         }
         if is_durable {
-            cx.env.cancel(cx.shell, cx.now.mono, self.id);
+            cx.env.cancel_intent(cx.shell, cx.now.mono, self.id);
         }
         self.locks.release(cx.shell);
     }

@@ -1,0 +1,168 @@
+//! Hot key detection for one worker: a Space-Saving sketch (Metwally, Agrawal, El Abbadi 2005) per time
+//! window.
+//!
+//! One request in [`SAMPLE_RATIO`] is counted. A key that is not among the [`KEYS_MAX`] tracked keys replaces
+//! the least frequent one and inherits its weight, so a sufficiently frequent key cannot be missed. Unlike in
+//! the paper, the reported count excludes the inherited weight, so it is never an overestimate.
+
+use std::time::Duration;
+
+use gyre_storage::KeyRef;
+
+use super::Coordinator;
+use crate::key::KeyBuf;
+use crate::time::MonoMicros;
+
+/// The sampling ratio: one request in this many is counted. Must be a power of two.
+const SAMPLE_RATIO: u64 = 16;
+const KEYS_MAX: usize = 128;
+/// The length of a window.
+const WINDOW: Duration = Duration::from_secs(10);
+
+/// A frequently accessed key, with its rates in requests per second.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HotKey {
+    pub db: u8,
+    pub key: Vec<u8>,
+    pub reads: u64,
+    /// Includes read-modify-writes.
+    pub writes: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct HotKeys {
+    /// The counts of the current window.
+    current: Vec<TrackedKey>,
+    window_start: MonoMicros,
+    /// The counts of the previous window, and its duration.
+    previous: Vec<TrackedKey>,
+    previous_duration: Duration,
+    random: u64,
+}
+
+#[derive(Debug)]
+struct TrackedKey {
+    hash: u64,
+    key: KeyBuf,
+    reads: u32,
+    writes: u32,
+    /// The key's count plus the weight inherited from the key that it replaced.
+    weight: u32,
+}
+
+impl HotKeys {
+    /// Samples a client's read or write of `key`.
+    #[inline]
+    pub(crate) fn sample(&mut self, now: MonoMicros, key: KeyRef<'_>, is_write: bool) {
+        // Knuth's linear congruential generator. Only the upper bits are sufficiently random.
+        self.random =
+            self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        if self.random >> 32 & (SAMPLE_RATIO - 1) == 0 {
+            self.count(now, key, is_write);
+        }
+    }
+
+    #[cold]
+    fn count(&mut self, now: MonoMicros, key: KeyRef<'_>, is_write: bool) {
+        self.rotate_window(now);
+        let hash = key.hash64();
+        let existing_index = self.current.iter().position(|tracked| tracked.hash == hash);
+        let index = existing_index.unwrap_or_else(|| {
+            let rarest = self.current.iter().enumerate().min_by_key(|(_, tracked)| tracked.weight);
+            let rarest = rarest
+                .filter(|_| self.current.len() >= KEYS_MAX)
+                .map(|(index, tracked)| (index, tracked.weight));
+            let weight = rarest.map_or(0, |(_, weight)| weight);
+            let new_entry = TrackedKey { hash, key: KeyBuf::of(key), reads: 0, writes: 0, weight };
+            match rarest.and_then(|(index, _)| Some((index, self.current.get_mut(index)?))) {
+                Some((index, entry)) => {
+                    *entry = new_entry;
+                    index
+                }
+                None => {
+                    self.current.push(new_entry);
+                    self.current.len() - 1
+                }
+            }
+        });
+        if let Some(tracked) = self.current.get_mut(index) {
+            tracked.weight += 1;
+            tracked.reads += u32::from(!is_write);
+            tracked.writes += u32::from(is_write);
+        }
+    }
+
+    fn rotate_window(&mut self, now: MonoMicros) {
+        let elapsed = now.since(self.window_start);
+        if elapsed >= WINDOW {
+            (self.previous, self.previous_duration, self.window_start) =
+                (std::mem::take(&mut self.current), elapsed, now);
+        }
+    }
+
+    /// The keys of the previous window, or of the current one if the previous one is empty, in no particular
+    /// order.
+    fn snapshot(&mut self, now: MonoMicros) -> Vec<HotKey> {
+        self.rotate_window(now);
+        let (tracked, elapsed) = if self.previous.is_empty() {
+            (&self.current, now.since(self.window_start))
+        } else {
+            (&self.previous, self.previous_duration)
+        };
+        // The first second has too few samples to extrapolate from.
+        let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1_000);
+        let rate = |count: u32| u64::from(count) * SAMPLE_RATIO * 1_000 / elapsed_ms;
+        let to_hot_key = |tracked: &TrackedKey| {
+            let KeyRef { db, key, .. } = tracked.key.key();
+            HotKey { db, key: key.to_vec(), reads: rate(tracked.reads), writes: rate(tracked.writes) }
+        };
+        tracked.iter().map(to_hot_key).collect()
+    }
+}
+
+impl Coordinator {
+    /// The keys that this worker's clients accessed most in roughly the last ten seconds. May include keys
+    /// that are not hot.
+    pub fn hot_keys(&mut self, now: MonoMicros) -> Vec<HotKey> {
+        self.hot_keys.snapshot(now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Every tenth request reads one hot key and every twentieth writes another. All other keys occur once.
+    fn send_requests(hot: &mut HotKeys, from: MonoMicros, requests: u64) {
+        for number in 0..requests {
+            let name = match number % 20 {
+                0 | 10 => "read".to_string(),
+                5 => "written".to_string(),
+                _ => format!("once:{number}"),
+            };
+            hot.sample(MonoMicros(from.0 + number * 10), KeyRef::new(3, name.as_bytes()), number % 20 == 5);
+        }
+    }
+
+    #[test]
+    fn the_hottest_keys_are_found_among_many() {
+        let mut hot = HotKeys::default();
+        // 100,000 requests per second for ten seconds.
+        send_requests(&mut hot, MonoMicros(0), 1_000_000);
+        let mut keys = hot.snapshot(MonoMicros(10_000_000));
+        keys.sort_by_key(|key| std::cmp::Reverse(key.reads + key.writes));
+        assert_eq!((keys[0].db, &keys[0].key[..], &keys[1].key[..]), (3, &b"read"[..], &b"written"[..]));
+        assert!((8_000..12_000).contains(&keys[0].reads) && keys[0].writes == 0, "{:?}", keys[0]);
+        assert!((3_500..6_500).contains(&keys[1].writes) && keys[1].reads == 0, "{:?}", keys[1]);
+        assert!(keys.len() <= KEYS_MAX && keys[2].reads < 500);
+    }
+
+    #[test]
+    fn counts_expire_after_two_windows() {
+        let mut hot = HotKeys::default();
+        send_requests(&mut hot, MonoMicros(0), 1_000);
+        assert!(!hot.snapshot(MonoMicros(9_000_000)).is_empty());
+        assert!(!hot.snapshot(MonoMicros(10_000_000)).is_empty());
+        assert!(hot.snapshot(MonoMicros(20_000_000)).is_empty());
+    }
+}

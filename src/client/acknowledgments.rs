@@ -1,0 +1,177 @@
+//! The [receipts](gyre_cluster::receipt) of a connection's writes, from which `WAIT` computes its reply.
+
+use std::collections::BTreeSet;
+
+use gyre_cluster::receipt::{LedgerId, Receipt};
+use gyre_cluster::wire::Malformed;
+use smallvec::SmallVec;
+use tokio::sync::oneshot;
+
+use crate::worker::node::Node;
+
+/// The number of pending receipts that are stored separately. Each further one is merged with the latest
+/// receipt of its ledger, and then also covers the writes that other connections made in between.
+const SEPARATE_RECEIPTS_MAX: usize = 64;
+/// The maximum number of pending receipts. When a receipt of yet another ledger arrives, the oldest receipt
+/// is evicted, and its acknowledgment count becomes final.
+const RECEIPTS_MAX: usize = 256;
+
+/// A bounded set of receipts. Its [count](Self::count) never exceeds that of any receipt that was added.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Acknowledgments {
+    /// The lowest acknowledgment count among the receipts that can no longer be refreshed.
+    final_count: Option<u8>,
+    /// Receipts whose count may still rise, oldest first. A single receipt, as for a transaction, needs no
+    /// allocation.
+    pending: SmallVec<[Receipt; 1]>,
+}
+
+impl Acknowledgments {
+    /// Adds the receipt of a write.
+    pub fn add(&mut self, receipt: Receipt) {
+        let Some(ledger) = receipt.ledger() else { return self.add_final_count(receipt.acked) };
+        if self.pending.len() >= SEPARATE_RECEIPTS_MAX
+            && let Some(latest) = self.pending.iter_mut().rfind(|existing| existing.ledger() == Some(ledger))
+        {
+            *latest = latest.merge(receipt);
+            return;
+        }
+        if self.pending.len() >= RECEIPTS_MAX {
+            let oldest = self.pending.remove(0);
+            self.add_final_count(oldest.acked);
+        }
+        self.pending.push(receipt);
+    }
+
+    fn add_final_count(&mut self, acked: u8) {
+        self.final_count = Some(self.final_count.map_or(acked, |final_count| final_count.min(acked)));
+    }
+
+    /// Receipts that together cover all writes.
+    pub fn receipts(&self) -> impl Iterator<Item = Receipt> {
+        self.final_count.map(Receipt::finalized).into_iter().chain(self.pending.iter().copied())
+    }
+
+    /// How many replicas have acknowledged the least replicated write; `None` if there was no write.
+    pub fn count(&self) -> Option<usize> {
+        self.receipts().map(|receipt| receipt.acked.into()).min()
+    }
+
+    /// The ledgers of the pending receipts.
+    pub fn ledgers(&self) -> BTreeSet<LedgerId> {
+        self.pending.iter().filter_map(Receipt::ledger).collect()
+    }
+
+    /// The pending receipts of `ledger`.
+    pub fn of_ledger(&self, ledger: LedgerId) -> Acknowledgments {
+        self.receipts().filter(|receipt| receipt.ledger() == Some(ledger)).collect()
+    }
+
+    /// Replaces the receipts in `old` by their `refreshed` versions.
+    pub fn replace(&mut self, old: &Acknowledgments, refreshed: &Acknowledgments) {
+        self.pending.retain(|receipt| !old.pending.contains(receipt));
+        refreshed.receipts().for_each(|receipt| self.add(receipt));
+    }
+
+    /// Refreshes the receipts on `worker` of this node, which must own their ledger. Returns `None` if there
+    /// is no such worker.
+    pub async fn refresh_on(&self, node: &Node, worker: u16) -> Option<Acknowledgments> {
+        let (receipts, (sender, refreshed)) = (Vec::from_iter(self.receipts()), oneshot::channel());
+        node.on_worker(worker.into(), move |worker| {
+            let refreshed = worker
+                .inspect(|core| receipts.iter().map(|&receipt| core.refresh_receipt(receipt)).collect());
+            // The WAIT may have timed out.
+            let _ = sender.send(refreshed);
+        });
+        refreshed.await.ok()
+    }
+
+    /// Appends the receipts to `out`, each prefixed with the byte 1, and terminates the list with the byte 0.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        for receipt in self.receipts() {
+            out.push(1);
+            receipt.encode(out);
+        }
+        out.push(0);
+    }
+
+    /// Decodes the set at the start of `bytes`, and returns it with the remaining bytes.
+    ///
+    /// # Errors
+    /// [`Malformed`] if the bytes do not start with an encoded set.
+    pub fn decode(mut bytes: &[u8]) -> Result<(Acknowledgments, &[u8]), Malformed> {
+        let mut all = Acknowledgments::default();
+        loop {
+            match bytes.split_first() {
+                Some((0, rest)) => return Ok((all, rest)),
+                Some((1, rest)) => {
+                    let (receipt, rest) = Receipt::decode(rest)?;
+                    all.add(receipt);
+                    bytes = rest;
+                }
+                _ => return Err(Malformed),
+            }
+        }
+    }
+}
+
+impl FromIterator<Receipt> for Acknowledgments {
+    fn from_iter<I: IntoIterator<Item = Receipt>>(receipts: I) -> Acknowledgments {
+        let mut all = Acknowledgments::default();
+        receipts.into_iter().for_each(|receipt| all.add(receipt));
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gyre_cluster::node::NodeId;
+    use gyre_cluster::receipt::LedgerRange;
+
+    use super::*;
+
+    fn ledger(node: u64) -> LedgerId {
+        LedgerId { node: NodeId(node), process: 1, worker: 1 }
+    }
+
+    fn pending(acked: u8, node: u64, number: u64) -> Receipt {
+        Receipt { acked, pending: Some(LedgerRange { ledger: ledger(node), first: number, last: number }) }
+    }
+
+    #[test]
+    fn many_writes_take_bounded_memory_and_all_stay_covered() {
+        let all: Acknowledgments = (0..1_000).map(|number| pending(2, number % 3, number)).collect();
+        assert_eq!((all.pending.len(), all.final_count), (SEPARATE_RECEIPTS_MAX, None));
+        for number in 0..1_000 {
+            let ledger_receipts = all.of_ledger(ledger(number % 3));
+            let mut ranges = ledger_receipts.receipts().filter_map(|receipt| receipt.pending);
+            assert!(ranges.any(|range| (range.first..=range.last).contains(&number)), "{number}");
+        }
+    }
+
+    #[test]
+    fn a_receipt_that_is_evicted_still_limits_the_count() {
+        let all: Acknowledgments =
+            (0..1_000).map(|node| pending(if node == 0 { 1 } else { 2 }, node, 0)).collect();
+        assert_eq!((all.pending.len(), all.count()), (RECEIPTS_MAX, Some(1)));
+    }
+
+    #[test]
+    fn the_count_rises_only_when_every_ledger_was_refreshed() {
+        let mut all: Acknowledgments = [pending(1, 1, 0), pending(2, 2, 0)].into_iter().collect();
+        let complete = Acknowledgments::from_iter([Receipt::finalized(3)]);
+        all.replace(&all.of_ledger(ledger(1)), &complete);
+        assert_eq!(all.count(), Some(2));
+        all.replace(&all.of_ledger(ledger(2)), &complete);
+        assert_eq!(all, complete);
+    }
+
+    #[test]
+    fn a_set_survives_encoding() {
+        let all: Acknowledgments = [pending(1, 1, 0), Receipt::finalized(2)].into_iter().collect();
+        let mut bytes = Vec::new();
+        all.encode(&mut bytes);
+        assert!((0..bytes.len()).all(|length| Acknowledgments::decode(&bytes[..length]).is_err()));
+        assert_eq!(Acknowledgments::decode(&bytes), Ok((all, &[][..])));
+    }
+}

@@ -1,0 +1,225 @@
+//! Hashes.
+
+use crate::client::batch;
+use crate::client::collection_read;
+use crate::client::commands::collections;
+use crate::client::table::{self, Command, Deprecation, Group, Handler, categories, flags, keys};
+
+/// Default values for the entries in this file.
+const DEFAULTS: Command = Command { group: Group::Hash, categories: categories("hash"), ..table::DEFAULTS };
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command {
+        name: "hset",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(batch::run),
+        arity: -4,
+        flags: flags("write denyoom fast"),
+        keys: &[keys(1, 0, 1, "RW update")],
+        since: "2.0.0",
+        summary: "Write fields of a hash, each with its own version, and report how many are new",
+        complexity: "O(M log N) for M fields given, out of N",
+        arguments: "key field-value:(field value)...",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hsetnx",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(batch::run),
+        arity: 4,
+        flags: flags("write denyoom fast"),
+        keys: &[keys(1, 0, 1, "RW insert")],
+        since: "2.0.0",
+        summary: "Add a field to a hash, but never overwrite an existing one",
+        complexity: "O(log N) for N fields",
+        arguments: "key field value",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hmset",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(batch::run),
+        arity: -4,
+        flags: flags("write denyoom fast"),
+        keys: &[keys(1, 0, 1, "RW update")],
+        since: "2.0.0",
+        summary: "Like HSET, but reply OK instead of a count",
+        complexity: "O(M log N) for M fields given, out of N",
+        deprecated: Some(Deprecation { since: "4.0.0", replaced_by: "`HSET`" }),
+        arguments: "key field-value:(field value)...",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hget",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: 3,
+        flags: flags("readonly fast"),
+        keys: &[keys(1, 0, 1, "RO access")],
+        since: "2.0.0",
+        summary: "Look up one field; the reply is nil if it is missing",
+        complexity: "O(log N) for N fields",
+        arguments: "key field",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hmget",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: -3,
+        flags: flags("readonly fast"),
+        keys: &[keys(1, 0, 1, "RO access")],
+        since: "2.0.0",
+        summary: "Look up several fields, with nil for each missing one",
+        complexity: "O(M log N) for M fields given, out of N",
+        arguments: "key field...",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hdel",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(batch::run),
+        arity: -3,
+        flags: flags("write fast"),
+        keys: &[keys(1, 0, 1, "RW delete")],
+        since: "2.0.0",
+        summary: "Drop the named fields, and report how many of them existed",
+        complexity: "O(M log N) for M fields given, out of N",
+        arguments: "key field...",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hexists",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: 3,
+        flags: flags("readonly fast"),
+        keys: &[keys(1, 0, 1, "RO")],
+        since: "2.0.0",
+        summary: "Reply 1 if the hash has this field, and 0 otherwise",
+        complexity: "O(log N) for N fields",
+        arguments: "key field",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hlen",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: 2,
+        flags: flags("readonly fast"),
+        keys: &[keys(1, 0, 1, "RO")],
+        since: "2.0.0",
+        summary: "Report a hash's field count",
+        arguments: "key",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hstrlen",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: 3,
+        flags: flags("readonly fast"),
+        keys: &[keys(1, 0, 1, "RO")],
+        since: "3.2.0",
+        summary: "Report how many bytes one field holds",
+        complexity: "O(log N) for N fields",
+        arguments: "key field",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hkeys",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: 2,
+        flags: flags("readonly"),
+        tips: &["nondeterministic_output_order"],
+        keys: &[keys(1, 0, 1, "RO access")],
+        since: "2.0.0",
+        summary: "List a hash's field names, in unspecified order",
+        complexity: "O(N) for N fields",
+        arguments: "key",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hvals",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: 2,
+        flags: flags("readonly"),
+        tips: &["nondeterministic_output_order"],
+        keys: &[keys(1, 0, 1, "RO access")],
+        since: "2.0.0",
+        summary: "List a hash's contents without the field names, in unspecified order",
+        complexity: "O(N) for N fields",
+        arguments: "key",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hgetall",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: 2,
+        flags: flags("readonly"),
+        tips: &["nondeterministic_output_order"],
+        keys: &[keys(1, 0, 1, "RO access")],
+        since: "2.0.0",
+        summary: "Read an entire hash as name-value pairs, in unspecified order",
+        complexity: "O(N) for N fields",
+        arguments: "key",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hincrby",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(batch::run),
+        arity: 4,
+        flags: flags("write denyoom fast"),
+        keys: &[keys(1, 0, 1, "RW access update")],
+        since: "2.0.0",
+        summary: "Add a signed integer to a field; during a network partition, the later write wins",
+        complexity: "O(log N) for N fields",
+        arguments: "key field increment:integer",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hincrbyfloat",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(batch::run),
+        arity: 4,
+        flags: flags("write denyoom fast"),
+        keys: &[keys(1, 0, 1, "RW access update")],
+        since: "2.6.0",
+        summary: "Add a decimal number to a field; during a network partition, the later write wins",
+        complexity: "O(log N) for N fields",
+        arguments: "key field increment:double",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hrandfield",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: -2,
+        flags: flags("readonly"),
+        tips: &["nondeterministic_output"],
+        keys: &[keys(1, 0, 1, "RO access")],
+        since: "6.2.0",
+        summary: "Sample a hash's fields uniformly; a negative count allows repeats",
+        complexity: "O(M log N) for M fields returned, out of N",
+        arguments: "key [options:(count:integer [WITHVALUES])]",
+        ..DEFAULTS
+    },
+    Command {
+        name: "hscan",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: -3,
+        flags: flags("readonly"),
+        tips: &["nondeterministic_output"],
+        keys: &[keys(1, 0, 1, "RO access")],
+        since: "2.8.0",
+        summary: "Page through a hash with a cursor; a field that exists throughout appears exactly once",
+        complexity: "O(log N + M) per call, for M fields examined, out of N",
+        arguments: "key cursor:integer [MATCH pattern] [COUNT count:integer]",
+        ..DEFAULTS
+    },
+];

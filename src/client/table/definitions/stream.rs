@@ -1,0 +1,308 @@
+//! Streams.
+
+use crate::client::batch;
+use crate::client::collection_read;
+use crate::client::commands::{collections, streams};
+use crate::client::table::{
+    self, CONTAINER, Command, Group, HELP, Handler, categories, first_half_after, flags, keys,
+};
+
+/// Default values for the entries in this file.
+const DEFAULTS: Command =
+    Command { group: Group::Stream, categories: categories("stream"), ..table::DEFAULTS };
+
+pub(super) const COMMANDS: &[Command] = &[
+    Command {
+        name: "xadd",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(batch::run),
+        arity: -5,
+        flags: flags("write denyoom fast"),
+        tips: &["nondeterministic_output"],
+        keys: &[keys(1, 0, 1, "RW update")],
+        since: "5.0.0",
+        summary: "Write field-value pairs under an increasing ID, and optionally drop the oldest entries",
+        complexity: "O(log N) for N entries, plus O(M log N) for M entries trimmed",
+        arguments: "key [NOMKSTREAM] [trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])] id field-value:(field value)...",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xlen",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: 2,
+        flags: flags("readonly fast"),
+        keys: &[keys(1, 0, 1, "RO")],
+        since: "5.0.0",
+        summary: "Report a stream's entry count",
+        arguments: "key",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xrange",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: -4,
+        flags: flags("readonly"),
+        keys: &[keys(1, 0, 1, "RO access")],
+        since: "5.0.0",
+        summary: "Read the entries between two IDs, oldest first",
+        complexity: "O(log N + M) for M entries returned, out of N",
+        arguments: "key start end [COUNT count:integer]",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xrevrange",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(collection_read::run),
+        arity: -4,
+        flags: flags("readonly"),
+        keys: &[keys(1, 0, 1, "RO access")],
+        since: "5.0.0",
+        summary: "Read the entries between two IDs, newest first",
+        complexity: "O(log N + M) for M entries returned, out of N",
+        arguments: "key end start [COUNT count:integer]",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xread",
+        handler: Handler::Task(|cx, args| Box::pin(streams::xread(cx, args))),
+        arity: -4,
+        flags: flags("readonly blocking movablekeys"),
+        keys: &[first_half_after("STREAMS", 1, "RO access")],
+        since: "5.0.0",
+        summary: "Read what follows a given ID in each stream, optionally waiting for new entries",
+        complexity: "O(log N + M) per stream, for M entries returned, out of N",
+        arguments: "[COUNT count:integer] [BLOCK milliseconds:integer] STREAMS streams:(key... id...)",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xreadgroup",
+        handler: Handler::Task(|cx, args| Box::pin(streams::xreadgroup(cx, args))),
+        arity: -7,
+        flags: flags("write blocking movablekeys"),
+        keys: &[first_half_after("STREAMS", 4, "RO access")],
+        since: "5.0.0",
+        summary: "Deliver a group's undelivered entries to one consumer, or reread those that it has not acknowledged",
+        complexity: "O(M log N) per stream, for M entries returned, out of N; rereading adds O(P) for the group's P pending entries",
+        arguments: "GROUP group-consumer:(group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] [NOACK] STREAMS streams:(key... id...)",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xdel",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(batch::run),
+        arity: -3,
+        flags: flags("write fast"),
+        keys: &[keys(1, 0, 1, "RW delete")],
+        since: "5.0.0",
+        summary: "Drop entries by ID, and report how many of them existed",
+        complexity: "O(M log N) for M IDs given and N entries",
+        arguments: "key id...",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xtrim",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(batch::run),
+        arity: -4,
+        flags: flags("write"),
+        tips: &["nondeterministic_output"],
+        keys: &[keys(1, 0, 1, "RW delete")],
+        since: "5.0.0",
+        summary: "Drop the oldest entries, down to a maximum length or a minimum ID",
+        complexity: "O(M log N) for M entries removed, out of N",
+        arguments: "key trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xsetid",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(batch::run),
+        arity: -3,
+        flags: flags("write denyoom fast"),
+        keys: &[keys(1, 0, 1, "RW update")],
+        since: "5.0.0",
+        summary: "Overwrite a stream's last ID and its counters, for example after an import",
+        complexity: "O(log N) for N entries",
+        arguments: "key last-id [ENTRIESADDED entries-added:integer] [MAXDELETEDID max-deleted-id]",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xack",
+        handler: Handler::Task(|cx, args| Box::pin(collections::run(cx, args))),
+        fast_path: Some(batch::run),
+        arity: -4,
+        flags: flags("write fast"),
+        keys: &[keys(1, 0, 1, "RW update")],
+        since: "5.0.0",
+        summary: "Confirm that entries were processed, so that the group no longer tracks them as pending",
+        complexity: "O(M log N) for M IDs given and N entries",
+        arguments: "key group id...",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xpending",
+        handler: Handler::Task(|cx, args| Box::pin(streams::run_with_key_argument(cx, args))),
+        arity: -3,
+        flags: flags("readonly"),
+        tips: &["nondeterministic_output"],
+        keys: &[keys(1, 0, 1, "RO access")],
+        since: "5.0.0",
+        summary: "Summarize or list what a group has delivered and is still awaiting XACK for",
+        complexity: "O(log N + P) for N entries and P pending entries examined; the summary examines all of the group's",
+        arguments: "key group [filters:([IDLE min-idle-time:integer] start end count:integer [consumer])]",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xclaim",
+        handler: Handler::Task(|cx, args| Box::pin(streams::run_with_key_argument(cx, args))),
+        arity: -6,
+        flags: flags("write fast"),
+        tips: &["nondeterministic_output"],
+        keys: &[keys(1, 0, 1, "RW update")],
+        since: "5.0.0",
+        summary: "Reassign the named pending entries to another consumer if they have been idle for long enough",
+        complexity: "O(M log N) for M IDs given and N entries",
+        arguments: "key group consumer min-idle-time id... [IDLE ms:integer] [TIME unix-time-milliseconds:unix-time] [RETRYCOUNT count:integer] [FORCE] [JUSTID] [LASTID lastid]",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xautoclaim",
+        handler: Handler::Task(|cx, args| Box::pin(streams::run_with_key_argument(cx, args))),
+        arity: -6,
+        flags: flags("write fast"),
+        tips: &["nondeterministic_output"],
+        keys: &[keys(1, 0, 1, "RW delete")],
+        since: "6.2.0",
+        summary: "Scan a group's pending entries with a cursor, and reassign the idle ones to another consumer",
+        complexity: "O(M log N) for a COUNT of M and N entries",
+        arguments: "key group consumer min-idle-time start [COUNT count:integer] [JUSTID]",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xgroup",
+        group: Group::Stream,
+        since: "5.0.0",
+        summary: "Manage a stream's consumer groups and their consumers",
+        ..CONTAINER
+    },
+    Command {
+        name: "xgroup|create",
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        arity: -5,
+        flags: flags("write denyoom"),
+        keys: &[keys(2, 0, 1, "RW insert")],
+        since: "5.0.0",
+        summary: "Register a group that will deliver the entries after a given ID",
+        complexity: "O(log N) for N entries",
+        arguments: "key group id [MKSTREAM] [ENTRIESREAD entries-read:integer]",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xgroup|setid",
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        arity: -5,
+        flags: flags("write"),
+        keys: &[keys(2, 0, 1, "RW update")],
+        since: "5.0.0",
+        summary: "Rewind or advance the position from which a group delivers",
+        complexity: "O(log N) for N entries",
+        arguments: "key group id [ENTRIESREAD entries-read:integer]",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xgroup|destroy",
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        arity: 4,
+        flags: flags("write"),
+        keys: &[keys(2, 0, 1, "RW delete")],
+        since: "5.0.0",
+        summary: "Drop a group together with its consumers and pending entries",
+        complexity: "O(P log N) for P pending entries and consumers of the group, and N entries",
+        arguments: "key group",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xgroup|createconsumer",
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        arity: 5,
+        flags: flags("write denyoom"),
+        keys: &[keys(2, 0, 1, "RW insert")],
+        since: "6.2.0",
+        summary: "Register a group member before its first read",
+        complexity: "O(log N) for N entries",
+        arguments: "key group consumer",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xgroup|delconsumer",
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        arity: 5,
+        flags: flags("write"),
+        keys: &[keys(2, 0, 1, "RW delete")],
+        since: "5.0.0",
+        summary: "Drop a group member, and report how many pending entries were dropped with it",
+        complexity: "O(P + M log N) for P pending entries of the group, M of the consumer, and N entries",
+        arguments: "key group consumer",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xgroup|help",
+        categories: categories("stream"),
+        group: Group::Stream,
+        since: "5.0.0",
+        ..HELP
+    },
+    Command {
+        name: "xinfo",
+        group: Group::Stream,
+        since: "5.0.0",
+        summary: "Inspect a stream, its groups and their consumers",
+        ..CONTAINER
+    },
+    Command {
+        name: "xinfo|stream",
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        arity: -3,
+        flags: flags("readonly"),
+        keys: &[keys(2, 0, 1, "RO access")],
+        since: "5.0.0",
+        summary: "Show a stream's length, IDs and first and last entry; FULL adds entries, groups and consumers",
+        complexity: "O(G log N) for G groups and N entries; FULL adds O(P + M) for P pending entries and M entries returned",
+        arguments: "key [FULL full:([COUNT count:integer])]",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xinfo|groups",
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        arity: 3,
+        flags: flags("readonly"),
+        keys: &[keys(2, 0, 1, "RO access")],
+        since: "5.0.0",
+        summary: "Show each group's position, lag, and numbers of consumers and pending entries",
+        complexity: "O(G log N + P) for G groups, N entries and P pending entries",
+        arguments: "key",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xinfo|consumers",
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        arity: 4,
+        flags: flags("readonly"),
+        tips: &["nondeterministic_output"],
+        keys: &[keys(2, 0, 1, "RO access")],
+        since: "5.0.0",
+        summary: "Show the pending count and idle time of each member of a group",
+        complexity: "O(log N + P) for N entries, and P pending entries and consumers of the group",
+        arguments: "key group",
+        ..DEFAULTS
+    },
+    Command {
+        name: "xinfo|help",
+        categories: categories("stream"),
+        group: Group::Stream,
+        since: "5.0.0",
+        ..HELP
+    },
+];

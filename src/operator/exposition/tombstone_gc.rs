@@ -1,0 +1,37 @@
+//! Tombstone GC metrics.
+
+use gyre_cluster::tombstone_gc::GcStatus;
+
+use super::MetricFamilies;
+
+/// Adds the metric families. `watermark_age_seconds` is the age of the lowest GC watermark among this node's
+/// slots.
+pub(super) fn add(out: &mut MetricFamilies, status: &GcStatus, watermark_age_seconds: Option<u64>) {
+    let (keys, rows) = (status.keys_purged, status.rows_purged);
+    out.counter(
+        "gyre_tombstone_gc_scanned_keys_total",
+        "Keys scanned by tombstone GC.",
+        status.keys_examined,
+    );
+    out.counter(
+        "gyre_tombstone_gc_purged_keys_total",
+        "Deleted or expired keys that tombstone GC has removed.",
+        keys,
+    );
+    out.counter(
+        "gyre_tombstone_gc_purged_rows_total",
+        "Rows removed by tombstone GC, including superseded rows.",
+        rows,
+    );
+    let waiting = status.slots_waiting as u64;
+    out.gauge("gyre_tombstone_gc_pending_slots", "Slots waiting for tombstone GC.", waiting);
+    let help =
+        "Nodes that block tombstone GC because they are down or hold old undelivered data for other nodes.";
+    out.gauge("gyre_tombstone_gc_blocking_nodes", help, status.blocked_by().len() as u64);
+    let help = "Age of the lowest GC watermark among this node's slots.";
+    out.gauges(
+        "gyre_tombstone_gc_watermark_age_seconds",
+        help,
+        watermark_age_seconds.map(|seconds| (&[][..], seconds)),
+    );
+}

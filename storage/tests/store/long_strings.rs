@@ -1,0 +1,149 @@
+//! Tests of long strings, which are stored in parts. Readers never observe the split, whatever the order in
+//! which rows arrive, and even if a crash loses parts.
+
+use crate::common::{Disk, commit, contract, delete, expiring, live_keys, read, set};
+use gyre_storage::{
+    Cell, ElementId, ElementKind, KeyRef, PREFIX_END, Patch, Row, Store, SweepPass, UnixMillis, ValueView,
+};
+
+const NOW: UnixMillis = UnixMillis(1_000);
+/// As in `storage/src/encode.rs`.
+const PART_BYTES: usize = 1 << 20;
+
+contract! {
+    long_strings_are_read_like_short_ones,
+    the_newest_long_string_wins_in_whatever_order_they_arrive,
+    replacing_a_long_string_frees_its_parts,
+    a_swept_long_string_frees_its_parts,
+    deleting_fallback_rows_removes_all_parts_of_a_long_string,
+    a_long_string_is_read_completely_when_it_hides_elements,
+    a_chunked_string_is_read_without_its_parts,
+}
+
+/// A string whose bytes depend on their position, so that misplaced parts are detected.
+fn long_string(seed: u64, bytes: usize) -> Vec<u8> {
+    (0..bytes as u64).map(|at| (at.wrapping_mul(seed | 1) >> 7) as u8).collect()
+}
+
+fn has_value(store: &Store, key: &[u8], value: &[u8]) -> bool {
+    read(store, key).view(NOW) == Some(ValueView::Bytes(value))
+}
+
+/// The number of engine entries after a compaction, including parts.
+fn entry_count(store: &Store) -> u64 {
+    store.compact().unwrap();
+    store.stats().engine.rows_estimated
+}
+
+fn long_strings_are_read_like_short_ones(disk: &Disk) {
+    let store = disk.open();
+    for (hlc, bytes) in (1..).zip([PART_BYTES, PART_BYTES + 1, 2 * PART_BYTES, 5 * PART_BYTES / 2]) {
+        let value = long_string(hlc, bytes);
+        let key = [b'k', hlc as u8];
+        commit(&store, &[set(&key, hlc, &value), set(&[key[0], key[1], 0], hlc, b"neighbor")]);
+        assert!(has_value(&store, &key, &value), "{bytes} bytes");
+        let versions = store.read_versions(KeyRef::new(0, &key)).unwrap();
+        assert_eq!(versions.digest(), read(&store, &key).digest());
+        assert!(has_value(&store, &key, &value), "a record read without its string is not cached");
+    }
+    let page = store.scan(None, 0, PREFIX_END, 100, usize::MAX, true).unwrap();
+    assert_eq!(page.entries.len(), 8);
+    assert!(page.entries.iter().all(|(_, key, record)| *record == read(&store, key)));
+    let page = store.scan(None, 0, PREFIX_END, 100, usize::MAX, false).unwrap();
+    assert_eq!(page.entries.len(), 8);
+    assert!(page.entries.iter().all(|(_, _, record)| record.encoded().len() < 100));
+    assert_eq!(live_keys(&store, 0, NOW), 8);
+}
+
+fn the_newest_long_string_wins_in_whatever_order_they_arrive(disk: &Disk) {
+    let store = disk.open_with(|options| options.row_cache_bytes = 0).unwrap();
+    let values: Vec<Vec<u8>> =
+        (0..4).map(|seed| long_string(seed, (2 + seed as usize % 3) * PART_BYTES)).collect();
+    commit(&store, &[set(b"k", 5, &values[0])]);
+    commit(&store, &[set(b"k", 3, &values[1])]);
+    assert!(has_value(&store, b"k", &values[0]));
+    store.compact().unwrap();
+    assert!(has_value(&store, b"k", &values[0]));
+    commit(&store, &[set(b"k", 9, &values[2]), set(b"k", 7, &values[3])]);
+    assert!(has_value(&store, b"k", &values[2]));
+    store.compact().unwrap();
+    assert!(has_value(&store, b"k", &values[2]));
+}
+
+fn replacing_a_long_string_frees_its_parts(disk: &Disk) {
+    let store = disk.open();
+    let value = long_string(1, 3 * PART_BYTES);
+    commit(&store, &[set(b"k", 1, &value), set(b"gone", 2, &value)]);
+    assert_eq!(entry_count(&store), 8);
+    commit(&store, &[set(b"k", 3, b"short"), delete(b"gone", 4)]);
+    assert_eq!(entry_count(&store), 2);
+    assert!(has_value(&store, b"k", b"short"));
+}
+
+fn a_swept_long_string_frees_its_parts(disk: &Disk) {
+    let store = disk.open();
+    let value = long_string(1, 3 * PART_BYTES);
+    commit(&store, &[expiring(b"k", 1, &value, 500), expiring(b"later", 2, &value, 2_000)]);
+    let step = store.sweep(SweepPass::default(), NOW, 100).unwrap();
+    assert_eq!((step.swept, step.bytes_freed), (1, value.len() as u64));
+    assert!(read(&store, b"k").view(NOW).is_none() && has_value(&store, b"later", &value));
+    assert_eq!(entry_count(&store), 5);
+}
+
+fn deleting_fallback_rows_removes_all_parts_of_a_long_string(disk: &Disk) {
+    let store = disk.open();
+    commit(&store, &[set(b"k", 1, &long_string(1, 3 * PART_BYTES))]);
+    let record = read(&store, b"k");
+    assert!(store.delete_fallback_rows(KeyRef::new(0, b"k"), &record).unwrap());
+    assert!(read(&store, b"k").is_absent());
+    assert_eq!(entry_count(&store), 0);
+}
+
+fn put_elements(store: &Store, hlc: u64, elements: &[(ElementId, &[u8])]) {
+    let mut patch = Patch::default();
+    elements.iter().for_each(|(id, value)| patch.put(*id, b"", value));
+    commit(store, &[Row { cell: Cell::Patch, ..set(b"k", hlc, &patch.into_bytes()) }]);
+}
+
+/// The two sides of a partition wrote a string and a set to the same key.
+fn a_long_string_is_read_completely_when_it_hides_elements(disk: &Disk) {
+    let (store, value) = (disk.open(), long_string(1, 3 * PART_BYTES));
+    commit(&store, &[set(b"k", 1, &value)]);
+    put_elements(&store, 2, &[(ElementId { kind: ElementKind::Set, raw: 7 }, b"")]);
+    assert!(has_value(&store, b"k", &value));
+    assert_eq!(read(&store, b"k").elements().map(|elements| elements.len(ElementKind::Set)), Some(1));
+}
+
+fn a_chunked_string_is_read_without_its_parts(disk: &Disk) {
+    let (store, key) = (disk.open(), KeyRef::new(0, b"k"));
+    commit(&store, &[expiring(b"k", 1, &long_string(1, 3 * PART_BYTES), 900)]);
+    assert!(store.try_read(key).unwrap().is_none(), "assembling a long string needs a blocking read");
+    put_elements(&store, 2, &[(ElementId::REWRITTEN, b""), (ElementId::chunk(0), b"changed")]);
+    let record = store.try_read(key).unwrap().unwrap();
+    assert_eq!(record.view(UnixMillis(899)), Some(ValueView::Bytes(b"changed")));
+    assert!(record.bytes() < 1_000);
+    let step = store.sweep(SweepPass::default(), NOW, 100).unwrap();
+    assert_eq!(
+        (step.expired, step.swept),
+        (vec![(0, b"k".to_vec())], 1),
+        "the primary must delete the chunks"
+    );
+}
+
+#[test]
+fn a_crash_while_writing_parts_preserves_the_old_string() {
+    let (old, new) = (long_string(1, 3 * PART_BYTES), long_string(2, 3 * PART_BYTES));
+    for surviving in 0..4 {
+        let disk = Disk::memory();
+        let store = disk.open();
+        commit(&store, &[set(b"k", 1, &old)]);
+        store.sync().unwrap();
+        commit(&store, &[set(b"k", 2, &new)]);
+        drop(store);
+        disk.crash(surviving);
+        let store = disk.open();
+        assert!(has_value(&store, b"k", &old), "{surviving} new parts survived without their row");
+        store.compact().unwrap();
+        assert!(has_value(&store, b"k", &old), "{surviving} new parts must not displace the old ones");
+    }
+}

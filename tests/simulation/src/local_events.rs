@@ -1,0 +1,83 @@
+//! Handlers for the local events of a node and its workers: timers and disk completions.
+
+use gyre_cluster::control::ControlInput;
+use gyre_cluster::message::{Reason, ScanRange};
+
+use crate::environment::Env;
+use crate::event::{NodeEvent, WorkerEvent};
+use crate::node::Node;
+
+impl Node {
+    /// Handles a worker-local event.
+    pub(crate) fn handle_worker_event(&mut self, env: &mut Env, worker: usize, event: WorkerEvent) {
+        match event {
+            WorkerEvent::Commit => self.commit(env, worker),
+            WorkerEvent::EarlyAcknowledgment => self.acknowledge_early(env, worker),
+            WorkerEvent::Tick { at } => {
+                if let Some(process) = &mut self.process
+                    && process.workers[worker].wakeup_at == Some(at)
+                {
+                    process.workers[worker].wakeup_at = None;
+                    self.step(env, worker, |core, shell, now| core.tick(shell, now));
+                }
+            }
+            WorkerEvent::RecordRead { ticket, key } => {
+                self.step(env, worker, |core, shell, now| {
+                    if shell.is_too_large(key.key()) {
+                        return core.on_large_collection(shell, now, ticket);
+                    }
+                    let record = shell.read_store(key.key());
+                    core.on_local_record(shell, now, ticket, record);
+                });
+            }
+            WorkerEvent::PageScanned { ticket, range } => {
+                self.step(env, worker, |core, shell, now| {
+                    let ScanRange { db, from, end, keys_max, bytes_max } = range;
+                    let (keys_max, bytes_max) = (keys_max as usize, bytes_max as usize);
+                    let page = shell.store.live_keys(db, from, end, keys_max, bytes_max, now.wall).ok();
+                    core.on_scanned(shell, now, ticket, page);
+                });
+            }
+            WorkerEvent::KeysCounted { ticket, slots } => {
+                self.step(env, worker, |core, shell, now| {
+                    let counts = shell.store.count_keys(&slots, now.wall).ok();
+                    core.on_counted(shell, now, ticket, counts);
+                });
+            }
+            WorkerEvent::FlushVersionStored { ticket, databases, version } => {
+                let result =
+                    self.raise_flush_versions(env, databases, version).then_some(()).ok_or(Reason::Storage);
+                self.step(env, worker, |core, shell, now| core.on_applied(shell, now, ticket, result));
+            }
+            WorkerEvent::Locked { op, key_hash } => {
+                self.step(env, worker, |core, shell, now| core.on_locked(shell, now, op, key_hash));
+            }
+        }
+    }
+
+    /// Handles a node-local event.
+    pub(crate) fn handle_node_event(&mut self, env: &mut Env, event: NodeEvent) {
+        match event {
+            NodeEvent::Sync => {
+                if let Some(process) = &self.process {
+                    // After a failed sync the store rejects all writes, which the simulation detects later.
+                    let _ = process.store.sync();
+                }
+                self.schedule_sync(env);
+            }
+            NodeEvent::Compact => {
+                if let Some(process) = &self.process
+                    && process.store.sync().is_ok()
+                {
+                    // RocksDB compacts only files that are on stable storage, so the simulation syncs before
+                    // it compacts.
+                    let _ = process.store.compact();
+                }
+                self.schedule_compaction(env);
+            }
+            NodeEvent::Control { at } => self.wake_control(env, at),
+            NodeEvent::Job { job, duration } => self.run_job(env, *job, duration),
+            NodeEvent::Fenced { epoch } => self.step_control(env, ControlInput::Fenced { epoch }),
+        }
+    }
+}

@@ -1,0 +1,416 @@
+//! The life cycle of client operations: submission, execution on a node, completion, checking, and client
+//! timeout.
+
+use gyre_cluster::coordinator::{Coordinator, ReadMode, Tag};
+use gyre_cluster::level::QuorumMode;
+use gyre_cluster::message::Levels;
+use gyre_cluster::node::NodeId;
+use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_cluster::rmw::context::CausalContext;
+use gyre_cluster::rmw::{ExpiryChange, Rmw, STRING_BYTES_MAX, SetCondition, put_command};
+use gyre_cluster::time::Now;
+use gyre_storage::{KeyRef, UnixMillis, Version};
+
+use crate::checkers::LowerBound;
+use crate::checkers::journal::marker;
+use crate::control;
+use crate::event::Event;
+use crate::history::{Action, KeyKind, Operation, OperationStatus};
+use crate::keyspace::KEYSPACE_TAG;
+use crate::mutation::Mutation;
+use crate::node::node_id;
+use crate::queue::{MS, Micros, SECOND};
+use crate::shell::SimShell;
+use crate::transactions::is_transaction_tag;
+use crate::workload::{self, PlannedOperation};
+use crate::world::World;
+
+/// The maximum duration of an operation on a node that is not paused: a forwarded read-modify-write, plus a
+/// margin. The limit restarts if another node executes the operation after a primary failover or a rejection.
+pub(crate) const OPERATION_TIME_MAX: Micros = 2_600 * MS;
+/// The timeout for the simulation's own operations. It is long because a scan queries the replicas of one
+/// range after another.
+const OUTCOME_TIME_MAX: Micros = 60 * SECOND;
+
+impl World {
+    /// Runs a client's next step.
+    pub(crate) fn run_client_step(&mut self, client: usize) {
+        if self.plan.transactions.is_some() {
+            return self.submit_transaction(client);
+        }
+        if self.are_clients_stopped || !self.clients[client].pending_tags.is_empty() {
+            return;
+        }
+        let mut batch = std::mem::take(&mut self.clients[client].queued);
+        if batch.is_empty() {
+            batch = workload::next_step(&mut self.env.random, &self.plan);
+        }
+        for mut planned in batch {
+            if self.checkers.is_full(planned.key, planned.action) {
+                planned.action = Action::Get;
+            }
+            let (node, worker) = (self.clients[client].node, self.clients[client].worker);
+            let tag = self.submit(Some(client), node, worker, planned);
+            self.clients[client].pending_tags.push(tag);
+            self.env.queue.after(self.plan.client_timeout, Event::ClientTimeout { tag });
+        }
+    }
+
+    /// Sends an operation to a node.
+    pub(crate) fn submit(
+        &mut self,
+        client: Option<usize>,
+        node: usize,
+        worker: usize,
+        planned: PlannedOperation,
+    ) -> Tag {
+        let tag = self.history.next_tag();
+        self.history.add(Operation {
+            tag,
+            client,
+            node,
+            worker,
+            key: planned.key,
+            action: planned.action,
+            levels: planned.levels,
+            started_at: None,
+            ended_at: None,
+            status: OperationStatus::Pending,
+            expiry_ms: None,
+            version: None,
+            counter_value: None,
+            lower_bound: LowerBound::default(),
+            must_supersede: Version::ZERO,
+            flush_version: Version::ZERO,
+            sibling_bound: None,
+            element_bound: None,
+            has_strict_quorum: false,
+            is_tainted: false,
+            is_abandoned: false,
+            is_repeated: false,
+        });
+        let delay = self.env.random.within(20..300);
+        self.env.queue.after(delay, Event::Invoke { node, tag });
+        tag
+    }
+
+    /// Starts an operation that has reached its node.
+    pub(crate) fn invoke(&mut self, node: usize, tag: Tag) {
+        if is_transaction_tag(tag) {
+            return self.begin_transaction(node, tag);
+        }
+        let now = self.env.queue.now();
+        if self.nodes[node].process.is_none() {
+            // The connection is refused: nothing was sent.
+            return self.end_without_reply(tag, OperationStatus::Unavailable);
+        }
+        let wall = self.nodes[node].now(now).wall;
+        let operation = self.history.get_mut(tag);
+        operation.started_at = Some(now);
+        operation.expiry_ms = match operation.action {
+            Action::Set { ttl_ms } | Action::GetExpire { ttl_ms } | Action::SetSibling { ttl_ms, .. } => {
+                ttl_ms.map(|ttl| wall.0 + ttl)
+            }
+            _ => None,
+        };
+        self.checkers.begin(operation);
+        let (operation, key) = (operation.clone(), self.plan.keys[operation.key].clone());
+        self.begin_cached_read(&operation);
+        self.env.receipts.begin(tag, key.key_ref().hash64(), now);
+        let padding_bytes =
+            if self.env.random.chance(50) { self.env.random.below(3_000) as usize } else { 0 };
+        // A string's length must be determined by the tags that it contains, so it has no padding.
+        let padding_bytes = if key.kind == KeyKind::String { 0 } else { padding_bytes };
+        let value = [marker(tag.0).into_bytes(), vec![b'.'; padding_bytes]].concat();
+        let context_from = match operation.action {
+            Action::SetSibling { context_from, .. } => context_from,
+            Action::DeleteSiblings { context_from } => Some(context_from),
+            _ => None,
+        };
+        let context = context_from
+            .and_then(|context_from| self.contexts.get(&context_from.0))
+            .cloned()
+            .unwrap_or_default();
+        let version = self.nodes[node].step(&mut self.env, operation.worker, |core, shell, now| {
+            start_operation(core, shell, now, &operation, key.key_ref(), (&value, &context))
+        });
+        if let Some(Some(version)) = version {
+            self.history.get_mut(tag).version = Some(version);
+        }
+    }
+
+    /// Delivers the outcomes of finished operations.
+    pub(crate) fn deliver_outcomes(&mut self) {
+        for key in std::mem::take(&mut self.env.merged_siblings) {
+            self.checkers.record_sibling_merge(key);
+        }
+        while let Some((tag, outcome)) = self.env.finished_operations.pop() {
+            match control::replaying_node(tag) {
+                Some(node) => self.nodes[node].finish_replay(&mut self.env, tag, outcome),
+                None if self.pending_flushes.contains_key(&tag.0) => self.finish_flush(tag, &outcome),
+                None if is_transaction_tag(tag) => self.handle_transaction_outcome(tag, outcome),
+                None if tag == KEYSPACE_TAG => drop(self.internal_outcomes.insert(tag.0, outcome)),
+                None => self.complete_operation(tag, outcome),
+            }
+        }
+    }
+
+    fn complete_operation(&mut self, tag: Tag, outcome: Outcome) {
+        let now = self.env.queue.now();
+        let operation = self.history.get_mut(tag);
+        if operation.started_at.is_none() || operation.status != OperationStatus::Pending {
+            let message = format!("an operation ended a second time, with {outcome:?}\n{operation}");
+            return self.record_if_violation(Err(message));
+        }
+        if self.env.mutation == Some(Mutation::ForwardedTwice)
+            && let (Action::Increment { delta }, Outcome::Failed(Failure::Timeout { .. })) =
+                (operation.action, &outcome)
+            && !std::mem::replace(&mut operation.is_repeated, true)
+        {
+            let (node, worker, levels, key) =
+                (operation.node, operation.worker, operation.levels, operation.key);
+            let key = self.plan.keys[key].clone();
+            self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
+                core.read_modify_write(shell, now, tag, key.key_ref(), &Rmw::Add { delta }, levels);
+            });
+            return;
+        }
+        operation.ended_at = Some(now);
+        let (node, key) = (operation.node, operation.key);
+        self.last_checked_key = key;
+        let wall = self.nodes[node].now(now).wall;
+        let verdict = self.checkers.end(operation, &outcome, &self.env, wall);
+        let operation = operation.clone();
+        self.history.mark_ended(tag);
+        self.count_operation(&operation);
+        if operation.status == OperationStatus::TimedOut {
+            self.env.journal.record_in_doubt(tag.0, now);
+        }
+        self.env.queue.hash_word(tag.0 << 8 | operation.status as u64);
+        if let (OperationStatus::Done, Some(version)) = (operation.status, operation.version) {
+            self.env.journal.acknowledged(node, key, version);
+        }
+        if let (Action::GetSiblings, Outcome::Record(record)) = (operation.action, &outcome) {
+            let mut context = Vec::new();
+            Mutation::distort_context(self.env.mutation, CausalContext::of(record)).encode(&mut context);
+            self.contexts.insert(tag.0, context);
+        }
+        if let Outcome::Record(record) = &outcome {
+            self.env.journal.record_returned(self.plan.keys[key].key_ref(), record, node);
+        }
+        self.record_if_violation(verdict);
+        let verdict = self.update_cache_entries(&operation, &outcome);
+        self.record_if_violation(verdict);
+        let verdict = self.check_timing(&operation).and_then(|()| self.check_available(&operation));
+        self.record_if_violation(verdict);
+        match operation.client {
+            Some(client) => self.notify_client(client, &operation),
+            None => drop(self.internal_outcomes.insert(tag.0, outcome)),
+        }
+    }
+
+    /// Checks the timing parts of invariants 10 and 12 (`docs/simulation.md`): operations end in time, and
+    /// succeed once the cluster has recovered.
+    fn check_timing(&self, operation: &Operation) -> Result<(), String> {
+        let (Some(started_at), Some(ended_at)) = (operation.started_at, operation.ended_at) else {
+            return Ok(());
+        };
+        let time_max = OPERATION_TIME_MAX * if operation.action.is_rmw() { 2 } else { 1 };
+        if ended_at - started_at > time_max && self.resumed_at[operation.node] < started_at {
+            return Err(format!("an operation exceeded its time limit\n{operation}"));
+        }
+        let has_failed = !matches!(operation.status, OperationStatus::Done | OperationStatus::NoEffect);
+        if has_failed && self.recovered_at.is_some_and(|at| started_at >= at) {
+            return Err(format!("an operation failed after the cluster had recovered\n{operation}"));
+        }
+        Ok(())
+    }
+
+    /// Checks invariant 12: a sloppy read or blind write is rejected only if its node knows fewer live nodes
+    /// than the level requires.
+    fn check_available(&self, operation: &Operation) -> Result<(), String> {
+        let is_sloppy = operation.levels.quorum_mode == QuorumMode::Sloppy && !operation.action.is_rmw();
+        if operation.status != OperationStatus::Unavailable || !is_sloppy || self.plan.has_ring_changes {
+            return Ok(());
+        }
+        let Some(process) = &self.nodes[operation.node].process else { return Ok(()) };
+        if !process.hlc.is_trusted() {
+            return Ok(());
+        }
+        let replicas = &self.checkers.key(operation.key).replicas;
+        let core = &process.workers[operation.worker].core;
+        let (peers, own_id) = (core.live_peers().iter().copied(), node_id(operation.node));
+        let own_id = (process.store.poisoned().is_none()).then_some(own_id);
+        // A node with a full disk serves reads of its own replicas, but does not act as a fallback.
+        let can_serve = |node: &NodeId| {
+            let is_replica = replicas.iter().any(|&replica| node_id(replica) == *node);
+            core.accepts_writes(*node) || operation.action.is_read() && is_replica
+        };
+        let alive = peers.chain(own_id).filter(can_serve).count();
+        if !operation.action.is_read()
+            && replicas.iter().any(|&replica| !core.accepts_writes(node_id(replica)))
+        {
+            // A fallback for a full replica does not count toward the quorum.
+            return Ok(());
+        }
+        let replicas = replicas.len();
+        let level = if operation.action.is_read() { operation.levels.read } else { operation.levels.write };
+        let level = Mutation::distort_level(self.env.mutation, level);
+        if alive >= level.needed(replicas) {
+            return Err(format!(
+                "an operation was rejected although its coordinator knew {alive} live nodes\n{operation}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Ends an operation whose node has stopped.
+    pub(crate) fn end_as_lost(&mut self, tag: Tag) {
+        self.end_without_reply(tag, OperationStatus::Lost);
+    }
+
+    fn end_without_reply(&mut self, tag: Tag, status: OperationStatus) {
+        let operation = self.history.get_mut(tag);
+        operation.status = status;
+        operation.ended_at = Some(self.env.queue.now());
+        let operation = operation.clone();
+        self.history.mark_ended(tag);
+        self.count_operation(&operation);
+        if let Some(client) = operation.client {
+            self.notify_client(client, &operation);
+        }
+    }
+
+    fn count_operation(&mut self, operation: &Operation) {
+        self.report.count_operation(operation);
+        if matches!(operation.status, OperationStatus::Unavailable | OperationStatus::Overloaded) {
+            self.report.rejections.count(operation, &self.nodes[operation.node]);
+        }
+    }
+
+    fn notify_client(&mut self, client: usize, operation: &Operation) {
+        if operation.is_abandoned {
+            return;
+        }
+        let Operation { key, action, levels, .. } = *operation;
+        let planned = PlannedOperation { key, action, levels };
+        let nodes = self.plan.nodes;
+        self.clients[client].handle_outcome(
+            &mut self.env.random,
+            nodes,
+            operation.tag,
+            planned,
+            operation.status,
+        );
+        self.schedule_next_step(client);
+    }
+
+    fn schedule_next_step(&mut self, client: usize) {
+        if self.clients[client].pending_tags.is_empty() {
+            let skips_think_time = std::mem::take(&mut self.clients[client].skips_think_time);
+            let think_time = workload::think_time(&mut self.env.random, &self.plan) + MS;
+            let delay = if skips_think_time { self.env.random.below(MS) } else { think_time };
+            self.env.queue.after(delay, Event::ClientStep { client });
+        }
+    }
+
+    /// Handles a client's timeout for operation `tag`.
+    pub(crate) fn handle_client_timeout(&mut self, tag: Tag) {
+        let operation = self.history.get_mut(tag);
+        let Some(client) = operation.client else { return };
+        if self.clients[client].give_up(&mut self.env.random, self.plan.nodes, tag) {
+            operation.is_abandoned = true;
+            self.report.abandoned += 1;
+            self.schedule_next_step(client);
+        }
+    }
+
+    /// Runs until one of the simulation's own operations has ended, and returns its outcome.
+    pub(crate) fn wait_for_outcome(&mut self, tag: Tag) -> Result<Outcome, String> {
+        let end = self.env.queue.now() + OUTCOME_TIME_MAX;
+        while !self.internal_outcomes.contains_key(&tag.0) && self.env.queue.now() < end {
+            self.run_until(self.env.queue.now() + MS)?;
+        }
+        self.internal_outcomes.remove(&tag.0).ok_or_else(|| format!("operation #{} never ended", tag.0))
+    }
+}
+
+/// Starts an operation. Returns the version of its row, if one was assigned immediately.
+fn start_operation(
+    core: &mut Coordinator,
+    shell: &mut SimShell<'_>,
+    now: Now,
+    operation: &Operation,
+    key: KeyRef<'_>,
+    (value, context): (&[u8], &[u8]),
+) -> Option<Version> {
+    let mutation: Option<Mutation> = shell.env.mutation;
+    let levels = Levels {
+        read: Mutation::distort_level(mutation, operation.levels.read),
+        write: Mutation::distort_level(mutation, operation.levels.write),
+        quorum_mode: operation.levels.quorum_mode,
+    };
+    let tag = operation.tag;
+    let expiry = operation.expiry_ms.map(UnixMillis);
+    let marker_of = |holder: Tag| marker(holder.0).into_bytes();
+    let mut commands = Vec::new();
+    let rmw = match operation.action {
+        Action::Get | Action::GetSiblings => {
+            core.read(shell, now, tag, key, ReadMode::Record, levels.read_level());
+            return None;
+        }
+        Action::Set { .. } => {
+            core.write(shell, now, tag, key, Some(value), expiry, levels.write_level())?;
+            return shell.last_version;
+        }
+        Action::Delete => {
+            core.write(shell, now, tag, key, None, None, levels.write_level())?;
+            return shell.last_version;
+        }
+        Action::Release { holder } => {
+            let marker_of = marker_of(holder);
+            core.read_modify_write(shell, now, tag, key, &Rmw::DeleteIfEqual { value: &marker_of }, levels);
+            return None;
+        }
+        Action::Increment { delta } => Rmw::Add { delta },
+        Action::Append => Rmw::Append { value, bytes_max: STRING_BYTES_MAX },
+        Action::Acquire => {
+            // Strip the padding, because the release must know the lock's exact value.
+            let value = value.split(|&byte| byte == b'.').next().unwrap_or(value);
+            let (condition, expiry) = (SetCondition::Nx, ExpiryChange::Clear);
+            core.read_modify_write(
+                shell,
+                now,
+                tag,
+                key,
+                &Rmw::Set { value, encoding: None, condition, expiry, get: false },
+                levels,
+            );
+            return None;
+        }
+        Action::AddMember => {
+            put_command(&mut commands, b"sadd", [&marker_of(tag)[..]].into_iter());
+            Rmw::Collection { commands: &commands }
+        }
+        Action::RemoveMember { added_by } => {
+            put_command(&mut commands, b"srem", [&marker_of(added_by)[..]].into_iter());
+            Rmw::Collection { commands: &commands }
+        }
+        Action::Push { is_left } => {
+            put_command(&mut commands, if is_left { b"lpush" } else { b"rpush" }, [value].into_iter());
+            Rmw::Collection { commands: &commands }
+        }
+        Action::Pop { is_left } => {
+            put_command(&mut commands, if is_left { b"lpop" } else { b"rpop" }, [].into_iter());
+            Rmw::Collection { commands: &commands }
+        }
+        Action::GetDelete => Rmw::GetDelete,
+        Action::SetSibling { .. } => Rmw::SetSibling { context, value, expiry },
+        Action::DeleteSiblings { .. } => Rmw::DeleteSiblings { context },
+        Action::GetExpire { .. } => {
+            Rmw::GetExpire { expiry: expiry.map_or(ExpiryChange::Clear, ExpiryChange::At) }
+        }
+    };
+    core.read_modify_write(shell, now, tag, key, &rmw, levels);
+    None
+}

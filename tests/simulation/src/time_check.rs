@@ -1,0 +1,64 @@
+//! Replies to clock probes, and checks the time that a node's control plane derives from its peers' clocks.
+
+use gyre_cluster::message::Message;
+use gyre_cluster::time::MonoMicros;
+
+use crate::clock::true_time_ms;
+use crate::environment::Env;
+use crate::mutation::Mutation;
+use crate::network::{Network, Packet};
+use crate::node::{Node, Process};
+use crate::queue::{Micros, SECOND};
+
+/// The maximum error of a node's time while at most a minority of wall clocks is wrong. It is the sum of the
+/// allowed drift, the error of the correct clocks themselves (at most 360 ms), and the measurement error.
+const TIME_ERROR_MS_MAX: u64 = 1_200;
+/// How often a node's time is checked.
+const CHECK_INTERVAL: Micros = SECOND;
+
+/// The state of the time check for one process.
+#[derive(Default)]
+pub(crate) struct TimeCheck {
+    checked_at: Option<Micros>,
+    /// Whether the time has been correct at some point since the process started.
+    was_correct: bool,
+}
+
+impl Node {
+    /// Checks that, while most clocks are correct, a node whose time was once correct stays correct.
+    pub(crate) fn check_time(&mut self, env: &mut Env) {
+        let now = env.queue.now();
+        self.latest_wall_ms = self.latest_wall_ms.max(self.now(now).wall.0);
+        let wall_us = self.clock.read_us(now);
+        let Some(Process { time_check, hlc, .. }) = &mut self.process else { return };
+        if env.mutation == Some(Mutation::OwnClockTrusted) {
+            hlc.set_offset(wall_us.cast_signed() - now.cast_signed());
+        }
+        let is_due = time_check.checked_at.is_none_or(|checked_at| now >= checked_at + CHECK_INTERVAL);
+        if !is_due || !hlc.is_trusted() || !env.are_most_clocks_correct {
+            return;
+        }
+        time_check.checked_at = Some(now);
+        let error_ms = hlc.at(MonoMicros(now)).wall.0.abs_diff(true_time_ms(now));
+        let is_correct = error_ms <= TIME_ERROR_MS_MAX;
+        if !is_correct && time_check.was_correct && env.mutation.is_none() {
+            env.journal.record_violation(format!("the time of node {} is off by {error_ms} ms", self.index));
+        }
+        if !is_correct {
+            env.undetected_clock_errors += 1;
+            env.journal.record_clock_error();
+        }
+        time_check.was_correct |= is_correct;
+    }
+
+    /// Replies to a clock probe.
+    pub(crate) fn reply_to_clock_probe(&mut self, env: &mut Env, packet: &Packet, nonce: u64) {
+        let now = env.queue.now();
+        let wall_us = self.clock.read_us(now);
+        let Some(Process { hlc, .. }) = &self.process else { return };
+        let reading = Some(hlc.reading(MonoMicros(now), wall_us));
+        let Env { queue, random, network, .. } = env;
+        let link = Network::reply_link_id(packet);
+        network.respond(queue, random, self.index, link, &Message::Pong { nonce, reading }, hlc.now());
+    }
+}
