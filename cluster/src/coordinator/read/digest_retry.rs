@@ -5,17 +5,17 @@
 //! therefore waits as long as the digests keep changing. If they stop changing, the records have really
 //! diverged.
 
-use std::time::Duration;
-
 use gyre_storage::Elements;
 
 use super::{ReadRound, ReplicaReply};
 use crate::coordinator::context::Context;
 use crate::coordinator::timers::POLL_INTERVAL;
+use crate::ring::PREFERENCE_LIST_LEN_MAX;
 use crate::time::MonoMicros;
 
-/// The time limit for digest retries, and the number of retries without a pause.
-const RETRY_TIME_MAX: Duration = Duration::from_secs(1);
+/// Digest retries may take the request timeout divided by this: a second by default.
+const RETRY_TIME_DIVISOR: u32 = 5;
+/// The number of retries without a pause.
 const IMMEDIATE_RETRIES_MAX: u8 = 8;
 
 /// The state of the digest retries.
@@ -25,8 +25,10 @@ pub(super) struct DigestRetries {
     count: u8,
     /// Whether a pause has ended.
     pub(super) is_due: bool,
-    /// When the pause began, and the fingerprint of the replies at that time.
-    last_pause: Option<(MonoMicros, u64)>,
+    /// When the last pause began.
+    paused_at: Option<MonoMicros>,
+    /// Each replica's digest before the last pause in which it had replied.
+    digests: [Option<u64>; PREFERENCE_LIST_LEN_MAX],
 }
 
 impl ReadRound {
@@ -40,14 +42,16 @@ impl ReadRound {
             return false;
         };
         if std::mem::take(&mut self.digest_retries.is_due) {
-            let (now, fingerprint) = (cx.now.mono, self.fingerprint());
-            match self.digest_retries.last_pause {
-                Some((since, _)) if now < since + POLL_INTERVAL => return true,
-                Some((_, before)) if before == fingerprint || now >= self.started_at + RETRY_TIME_MAX => {
-                    return false;
-                }
-                _ => self.digest_retries.last_pause = Some((now, fingerprint)),
+            let (now, paused_at) = (cx.now.mono, self.digest_retries.paused_at);
+            if paused_at.is_some_and(|since| now < since + POLL_INTERVAL) {
+                return true;
             }
+            let has_changed = self.record_digests();
+            let is_late = now >= self.started_at + cx.env.config.timeout / RETRY_TIME_DIVISOR;
+            if paused_at.is_some() && (!has_changed || is_late) {
+                return false;
+            }
+            self.digest_retries.paused_at = Some(now);
         } else if self.digest_retries.count >= IMMEDIATE_RETRIES_MAX {
             return true;
         }
@@ -76,13 +80,18 @@ impl ReadRound {
         omitted_kinds.next().is_some_and(|first| omitted_kinds.any(|other| other != first))
     }
 
-    /// A fingerprint of all replies.
-    fn fingerprint(&self) -> u64 {
-        let digest = |reply: &ReplicaReply| match reply {
-            ReplicaReply::Record(record) => record.digest(),
-            ReplicaReply::Digest(digest) => *digest,
-            _ => 0,
-        };
-        self.replies.iter().map(digest).fold(0, |all, digest| all.rotate_left(7) ^ digest)
+    /// Records the digest of each replica that has replied. Returns whether any differs from that replica's
+    /// digest at the previous call. Which replicas reply first varies, and is not a change.
+    fn record_digests(&mut self) -> bool {
+        let mut has_changed = false;
+        for (reply, previous) in self.replies.iter().zip(&mut self.digest_retries.digests) {
+            let digest = match reply {
+                ReplicaReply::Record(record) => record.digest(),
+                ReplicaReply::Digest(digest) => *digest,
+                _ => continue,
+            };
+            has_changed |= previous.replace(digest).is_some_and(|previous| previous != digest);
+        }
+        has_changed
     }
 }

@@ -414,3 +414,18 @@ fn a_read_does_not_return_an_element_without_those_written_before_it() {
     let outcome = read_during_writes(fields(&[1]), fields(&[1, 2, 3, 5]), &fields(&[1, 3]));
     assert_eq!(outcome, Outcome::Record(fields(&[1, 2, 3])));
 }
+
+#[test]
+fn large_records_are_fetched_when_no_digest_changes_whichever_replica_replies_first() {
+    let mut harness = Harness::new();
+    harness.shell.record = Some(value(1, &[1; 99_999]));
+    harness.read(QUORUM);
+    for node in [2, 3, 2] {
+        harness.advance_ms(11);
+        // Earlier rounds that the node has not answered, and the current one.
+        for _ in 0..harness.requests(node).len() {
+            harness.serve(node, &value(2, &[2; 99_999]));
+        }
+    }
+    assert!(harness.core.statistics().digest_mismatches > 0);
+}
