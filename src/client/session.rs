@@ -19,6 +19,7 @@ use gyre_protocol::{
 };
 use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX};
 
+use crate::client::access::AuthState;
 use crate::client::acknowledgments::Acknowledgments;
 use crate::client::batch::CommandBatch;
 use crate::client::channels;
@@ -440,6 +441,8 @@ impl Session {
             // `CLIENT CACHING` applies only to the next command, which is this one.
             tracking.caching_override = None;
         }
+        // RESET logs the client out, so its login timeout starts now.
+        self.mark_active(tick);
         let (was_subscriber, earlier_user) = (self.settings.is_subscriber(), self.settings.user.id);
         let mut cx = ImmediateContext {
             settings: &mut self.settings,
@@ -564,8 +567,15 @@ impl Session {
         })
     }
 
+    /// Restarts the idle time, unless the client has yet to log in: failed attempts do not extend its time limit.
+    fn mark_active(&self, tick: &Tick<'_>) {
+        if self.settings.auth_state != AuthState::Unauthenticated {
+            self.entry.mark_active(tick.now.mono);
+        }
+    }
+
     fn mark_command_started(&self, command: &'static Command, tick: &Tick<'_>) {
-        self.entry.mark_active(tick.now.mono);
+        self.mark_active(tick);
         self.entry.last_command.store(command.index(), Ordering::Relaxed);
         // Only this worker writes the counter, so it needs no atomic increment.
         let commands = self.entry.commands.load(Ordering::Relaxed);

@@ -8,7 +8,7 @@ use crate::client::access::AuthState;
 use crate::client::session::Session;
 use crate::config::{Config, OutputLimit};
 
-/// The time limit for authenticating, from when the client connected or last tried.
+/// The time limit for authenticating, from when the client connected or logged out.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
 /// How long a client may stop reading replies while its input buffer is full, or while it holds scarce
 /// memory.

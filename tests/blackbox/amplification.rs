@@ -417,3 +417,18 @@ fn a_script_cannot_write_thousands_of_long_key_names() {
     assert_fails(&eval(&mut client, script), "OOM");
     assert_eq!(client.run("DBSIZE"), integer_reply(0));
 }
+
+#[test]
+fn failed_logins_do_not_restart_the_login_timeout() {
+    let cluster = Cluster::start(1);
+    let mut admin = cluster.nodes[0].client();
+    assert_eq!(admin.run("CONFIG SET requirepass secret"), Reply::ok());
+    let mut stranger = cluster.nodes[0].client();
+    // The login timeout applies to the idle time.
+    eventually("the connection counts as idle", || {
+        assert_fails(&stranger.run("AUTH wrong"), "WRONGPASS");
+        stranger.run("RESET");
+        let list = admin.run("CLIENT LIST").text();
+        if list.lines().any(|line| !line.contains(" idle=0 ")) { Ok(()) } else { Err(list) }
+    });
+}
