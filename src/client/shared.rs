@@ -8,6 +8,7 @@ use gyre_cluster::tracking::TrackingTable;
 use gyre_protocol::MemoryBudget;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use crate::client::acl::Users;
 use crate::client::channels::DeliveryQueues;
@@ -21,6 +22,9 @@ use crate::client::slowlog::SlowLog;
 use crate::client::tracking::InvalidationBarrier;
 use crate::client::transaction::GroupKey;
 use crate::worker::clients::ClientPermits;
+
+/// The number of scan pages that a node reads at a time. Further scans wait.
+const CONCURRENT_SCANS_MAX: usize = 32;
 
 /// The node-wide state of the client layer.
 pub struct SharedState {
@@ -36,6 +40,8 @@ pub struct SharedState {
     pub slowlog: SlowLog,
     pub rate_meter: RateMeter,
     pub monitors: Monitors,
+    /// Limits the scans in progress, whose pages have several megabytes each if key names are long.
+    pub scan_permits: Semaphore,
     /// The keys that SCAN has read ahead.
     pub scan_read_ahead: ReadAheadCache,
     /// The keys that clients have in their client-side caches.
@@ -74,6 +80,7 @@ impl SharedState {
             slowlog: SlowLog::default(),
             rate_meter: RateMeter::default(),
             monitors: Monitors::default(),
+            scan_permits: Semaphore::new(CONCURRENT_SCANS_MAX),
             scan_read_ahead: ReadAheadCache::default(),
             tracking_table: Mutex::default(),
             last_invalidation: Mutex::default(),

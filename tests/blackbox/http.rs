@@ -323,3 +323,24 @@ fn a_burst_of_connections_does_not_exceed_the_limit() {
     let served = streams.iter().filter(is_served).count();
     assert!((1..=10).contains(&served), "{served} connections were served");
 }
+
+#[test]
+fn unread_key_listings_count_against_the_memory_budget() {
+    let (nodes, ports, _dir) = start(1, &[]);
+    let script = "for i = 1, 100 do redis.call('set', string.rep('-', 60000) .. i, 1) end";
+    assert_eq!(nodes[0].client().call(&[b"EVAL", script.as_bytes(), b"0"]), Reply::Null);
+    // Each response has 18 MB, and the budget is 640 MiB.
+    let request = |_| {
+        let mut stream = TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
+        stream.write_all(b"GET /kv?limit=1000 HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        stream
+    };
+    let mut streams: Vec<TcpStream> = (0..60).map(request).collect();
+    let status = |stream: &mut TcpStream| {
+        let mut line = [0; 12];
+        stream.read_exact(&mut line).unwrap();
+        line
+    };
+    let rejected = streams.iter_mut().map(status).filter(|line| line == b"HTTP/1.1 503").count();
+    assert!(rejected >= 20, "{rejected} were rejected");
+}

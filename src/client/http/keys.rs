@@ -68,18 +68,26 @@ impl Caller<'_> {
 pub async fn list_keys<B>(caller: &Caller<'_>, request: &Request<B>) -> Result<HttpResponse, Problem> {
     let names = ["prefix", "cursor", "limit", "db", "consistency", "mode"];
     let (cx, params) = caller.parse_and_authorize(request, &names, &[b"scan", b"0"])?;
-    let (mut keys, mut next_cursor) = (Vec::new(), Some(params.cursor));
+    let (mut body, mut count, mut next_cursor) = (BudgetedBody::new(&cx), 0, Some(params.cursor));
+    // Percent-encoded names need no JSON escapes.
+    body.append(br#"{"keys":["#)?;
     for _ in 0..SCANS_MAX {
-        let Some(start) = next_cursor.filter(|_| keys.len() < params.keys_max) else { break };
+        let Some(start) = next_cursor.filter(|_| count < params.keys_max) else { break };
         let page = cx.scan(params.db, start, RING_END, params.keys_max).await?;
         next_cursor = next_position(&page, start, RING_END);
-        let (now, names) = (cx.now(), page.keys.into_iter());
-        let live = names.filter(|key| key.expiry.is_none_or(|at| at > now)).map(|key| key.name);
-        let encoded = |name: Vec<u8>| percent_encode(&name, NON_ALPHANUMERIC).to_string();
-        keys.extend(live.filter(|name| name.starts_with(&params.prefix)).map(encoded));
+        let now = cx.now();
+        let live = page.keys.iter().filter(|key| key.expiry.is_none_or(|at| at > now));
+        for key in live.filter(|key| key.name.starts_with(&params.prefix)) {
+            let separator = if count == 0 { "" } else { "," };
+            body.append(
+                format!(r#"{separator}"{}""#, percent_encode(&key.name, NON_ALPHANUMERIC)).as_bytes(),
+            )?;
+            count += 1;
+        }
     }
-    let page = serde_json::json!({ "keys": keys, "cursor": next_cursor.map(|cursor| cursor.to_string()) });
-    Ok(ok_response("application/json", format!("{page}\n")))
+    let cursor = serde_json::json!(next_cursor.map(|cursor| cursor.to_string()));
+    body.append(format!("],\"cursor\":{cursor}}}\n").as_bytes())?;
+    Ok(ok_response("application/json", Bytes::from_owner(body)))
 }
 
 /// `/kv/{key}`: dispatches a request for one key by its method.

@@ -17,6 +17,7 @@ impl CommandContext {
     /// `keys_max` is an approximate limit, because keys with the same position are never split across pages.
     /// An empty page is not necessarily the last.
     pub async fn scan(&self, db: u8, from: u64, end: u64, keys_max: usize) -> Result<KeysPage, CommandError> {
+        let _permit = self.shared().scan_permits.acquire().await.expect("the semaphore is never closed");
         let outcome = self.worker.execute(|core, shell, now, tag| {
             core.scan(shell, now, tag, db, from, end, keys_max, self.levels.read_level());
         });
