@@ -17,8 +17,10 @@ use gyre_storage::{Hlc, KeyChange, KeyRef, Record, UnixMillis, Version};
 
 /// Default bound on the staleness of a client-side cache entry.
 pub const STALENESS_DEFAULT: Duration = Duration::from_secs(1);
-/// A batch of writes that would cause more invalidations than this invalidates everything instead.
-const INVALIDATIONS_MAX: usize = 1 << 20;
+/// A batch of writes whose invalidations would be larger than this in total invalidates everything instead.
+const INVALIDATION_BYTES_MAX: usize = 32 << 20;
+/// The size that an invalidation counts in addition to its key's name.
+const INVALIDATION_OVERHEAD_BYTES: usize = 32;
 /// When a member stops reporting its writes, a table of up to this many entries is invalidated key by key.
 /// For a larger one, each client is told to discard its whole cache.
 const NAMED_INVALIDATIONS_MAX: usize = 1 << 16;
@@ -214,16 +216,18 @@ impl TrackingTable {
         invalidations
     }
 
-    /// Calls [`TrackingTable::on_write`] for each of `changes`, and bounds the number of invalidations
+    /// Calls [`TrackingTable::on_write`] for each of `changes`, and bounds the total size of the invalidations
     /// returned.
     pub fn on_writes<'a>(
         &mut self,
         changes: impl Iterator<Item = (KeyRef<'a>, Version)>,
     ) -> Vec<Invalidation> {
-        let mut invalidations = Vec::new();
+        let (mut invalidations, mut bytes) = (Vec::new(), 0);
         for (key, version) in changes {
-            invalidations.extend(self.on_write(key, version));
-            if invalidations.len() > INVALIDATIONS_MAX {
+            let of_key = self.on_write(key, version);
+            bytes += of_key.len() * (INVALIDATION_OVERHEAD_BYTES + key.key.len());
+            invalidations.extend(of_key);
+            if bytes > INVALIDATION_BYTES_MAX {
                 let earlier = invalidations.iter().map(|earlier| earlier.client);
                 let clients: BTreeSet<ClientId> = self
                     .invalidate_all()
@@ -415,6 +419,14 @@ mod tests {
         assert_eq!(table.apply_notifications(&no_writes, UnixMillis(1_999)), []);
         assert_eq!(table.apply_notifications(&no_writes, UnixMillis(2_000)), [invalidation(1)]);
         assert!(table.entries.is_empty() && table.expiring.is_empty());
+    }
+
+    #[test]
+    fn invalidations_of_long_names_are_limited_by_their_size() {
+        let (table, name) = (&mut up_to_date_table(), vec![b'k'; 60_000]);
+        (0..400).for_each(|client| table.set_prefixes(ClientId(client), vec![Vec::new()]));
+        let invalidations = table.on_writes(std::iter::repeat_n((KeyRef::new(0, &name), version(5)), 2));
+        assert_eq!(invalidations, Vec::from_iter((0..400).map(ClientId).map(Invalidation::all)));
     }
 
     #[test]

@@ -449,7 +449,9 @@ impl CommandContext {
             _ if !is_client_db(key.db) => {}
             // Invalidations are sent only after the commit.
             Some(transaction) => transaction.record_changed_key(key),
-            None => self.invalidate(|tracking_table| tracking_table.on_write(key, version)).await,
+            None => {
+                self.invalidate(|tracking_table| tracking_table.on_writes([(key, version)].into_iter())).await;
+            }
         }
     }
 

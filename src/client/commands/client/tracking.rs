@@ -22,6 +22,10 @@ const BCAST_SWITCH: CommandError = CommandError::text(
 /// The limit on prefixes per client, because every changed key is compared with each prefix.
 const PREFIXES_MAX: usize = 1_024;
 const TOO_MANY_PREFIXES: CommandError = CommandError::text("ERR A client can track at most 1024 prefixes");
+/// The limit on the total length of a client's prefixes.
+const PREFIX_BYTES_MAX: usize = 64 << 10;
+const PREFIXES_TOO_LONG: CommandError =
+    CommandError::text("ERR The prefixes of a client can have at most 64 KiB in total");
 const NO_SUCH_REDIRECT_TARGET: CommandError =
     CommandError::text("ERR The client ID you want redirect to does not exist");
 const TWO_REDIRECTS: CommandError =
@@ -144,6 +148,9 @@ impl TrackingOptions {
             () if before.is_some() && existing.is_empty() == self.is_broadcast => return Err(BCAST_SWITCH),
             () if self.is_broadcast && self.mode != TrackingMode::All => return Err(NOT_WITH_BCAST),
             () if existing.len() + self.prefixes.len() > PREFIXES_MAX => return Err(TOO_MANY_PREFIXES),
+            () if existing.iter().chain(&self.prefixes).map(Vec::len).sum::<usize>() > PREFIX_BYTES_MAX => {
+                return Err(PREFIXES_TOO_LONG);
+            }
             () => {}
         }
         for (index, new) in self.prefixes.iter().enumerate() {
@@ -293,6 +300,14 @@ mod tests {
         );
         assert_eq!(track(&mut settings, "OFF"), Ok(Reply::Ok));
         assert!(settings.tracking.is_none());
+    }
+
+    #[test]
+    fn the_total_length_of_prefixes_is_limited() {
+        let (mut settings, line) =
+            (settings(), |letter: &str| format!("ON BCAST PREFIX {}", letter.repeat(40_000)));
+        assert_eq!(track(&mut settings, &line("a")), Ok(Reply::Ok));
+        assert_eq!(track(&mut settings, &line("b")), Err(PREFIXES_TOO_LONG));
     }
 
     #[test]
