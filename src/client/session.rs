@@ -460,7 +460,9 @@ impl Session {
         if self.settings.multi.is_none_or(|multi| multi.count == 0) {
             self.queue.commands.clear();
         }
-        self.queue.watched.truncate(self.settings.watched_count);
+        if self.settings.watched_count == 0 {
+            (self.queue.watched, self.queue.watched_memory) = Default::default();
+        }
         self.entry.publish_settings(&self.settings);
         self.mark_command_started(command, tick);
         self.record_metrics(command, tick.now.mono.0, tick);

@@ -24,6 +24,7 @@ use crate::client::acl::refresh::refresh;
 use crate::client::acl::{CommandOrigin, Denied, UserId};
 use crate::client::commands::{Arguments, CommandContext, CommandError};
 use crate::client::connections::Connections;
+use crate::client::footprint::Footprint;
 use crate::client::notifications;
 use crate::client::rpc::RpcRequest;
 use crate::client::scripts;
@@ -77,6 +78,8 @@ pub struct MultiQueue {
     pub commands: Vec<Arguments>,
     /// Keys that must not change.
     pub watched: Vec<WatchedKey>,
+    /// The memory of `watched`.
+    pub watched_memory: Footprint,
 }
 
 /// The state of a key at the time of WATCH.

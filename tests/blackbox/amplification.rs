@@ -432,3 +432,15 @@ fn failed_logins_do_not_restart_the_login_timeout() {
         if list.lines().any(|line| !line.contains(" idle=0 ")) { Ok(()) } else { Err(list) }
     });
 }
+
+#[test]
+fn watched_keys_count_against_the_budget_until_they_are_unwatched() {
+    let cluster = Cluster::start(1);
+    let (mut client, name) = (cluster.nodes[0].client(), "k".repeat(60_000));
+    let watch =
+        |client: &mut Client, number: usize| client.call(&[b"WATCH", format!("{number}{name}").as_bytes()]);
+    let error = (0..8_000).map(|number| watch(&mut client, number)).find(|reply| *reply != Reply::ok());
+    assert_fails(&error.unwrap(), "OOM");
+    assert_eq!(client.run("UNWATCH"), Reply::ok());
+    assert_eq!(watch(&mut client, 0), Reply::ok());
+}

@@ -48,6 +48,7 @@ pub async fn watch(cx: &CommandContext, args: &Arguments) -> CommandResult {
     for key in args.from(1).filter(|key| new_keys.remove(key)) {
         let record = cx.read_for_digest(cx.db(), key).await?;
         let session = &mut *connection.session.borrow_mut();
+        session.queue.watched_memory.add_values(cx, size_of::<WatchedKey>() + key.len())?;
         session.queue.watched.push(WatchedKey::new(cx.db(), key, &record, cx.now()));
         session.settings.watched_count = session.queue.watched.len();
     }
@@ -68,7 +69,7 @@ pub async fn exec(cx: &CommandContext) -> CommandResult {
     match executing {
         None => Err(CommandError::text("ERR EXEC without MULTI")),
         Some((MultiState { is_aborted: true, .. }, _)) => Err(ABORTED),
-        Some((_, MultiQueue { commands, watched })) => {
+        Some((_, MultiQueue { commands, watched, .. })) => {
             // A queued `CLIENT TRACKING` or `CLIENT CACHING` applies to the commands after it.
             let cx = if commands.iter().any(|command| is(command.get(0), "client")) {
                 &cx.with_caching()
