@@ -61,7 +61,7 @@ pub fn written_keys(command: &Command, args: Args<'_>, db: u8) -> Vec<WrittenKey
     // MOVE and COPY take the destination database as an argument.
     let target_db = match command.name {
         "move" => Some(args.arg(2)),
-        "copy" => args.iter().skip_while(|arg| !is(arg, "DB")).nth(1),
+        "copy" => args.iter().skip(3).skip_while(|arg| !is(arg, "DB")).nth(1),
         _ => None,
     };
     let target_db = target_db.and_then(integer).and_then(|db| u8::try_from(db).ok());
@@ -81,6 +81,7 @@ pub fn written_keys(command: &Command, args: Args<'_>, db: u8) -> Vec<WrittenKey
 fn events_of(command: &Command, args: Args<'_>) -> Vec<String> {
     let event_for_side =
         |arg: &[u8], left: &str, right: &str| if is(arg, "LEFT") { left } else { right }.to_string();
+    let after_keys = || args.arg(command.keys(args).last().map_or(0, |(index, _)| index + 1));
     let event = match command.name {
         "bitop" | "getset" | "mset" | "msetnx" | "psetex" | "setex" | "setnx" | "vc.set" => "set",
         "incr" | "decr" | "decrby" => "incrby",
@@ -96,9 +97,9 @@ fn events_of(command: &Command, args: Args<'_>) -> Vec<String> {
         "rpushx" => "rpush",
         "sort" => "sortstore",
         "zincrby" => "zincr",
-        "zmpop" if args.iter().any(|arg| is(arg, "MAX")) => "zpopmax",
+        "zmpop" if is(after_keys(), "MAX") => "zpopmax",
         "zmpop" => "zpopmin",
-        "lmpop" if args.iter().any(|arg| is(arg, "LEFT")) => "lpop",
+        "lmpop" if is(after_keys(), "LEFT") => "lpop",
         "lmpop" => "rpop",
         "lmove" => {
             return vec![
@@ -322,6 +323,9 @@ mod tests {
             ("SORT a STORE b", &[(3, "b", 'l', "sortstore")]),
             ("GEOADD a 1 1 x", &[(3, "a", 'z', "zadd")]),
             ("ZMPOP 2 a b MAX", &[(3, "a", 'z', "zpopmax"), (3, "b", 'z', "zpopmax")]),
+            ("ZMPOP 1 max MIN", &[(3, "max", 'z', "zpopmin")]),
+            ("LMPOP 1 left RIGHT", &[(3, "left", 'l', "rpop")]),
+            ("COPY db b DB 6", &[(6, "b", 'g', "copy_to")]),
             ("HSET a f v", &[(3, "a", 'h', "hset")]),
         ] {
             let expected: Vec<_> = expected
