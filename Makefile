@@ -1,9 +1,9 @@
-# Everything here works on a fresh Debian or Ubuntu machine: missing system packages are installed first.
+# These targets work on a fresh Debian or Ubuntu machine, because missing system packages are installed first.
 #
-#   make run    a local three-node cluster, ready for redis-cli
-#   make test   everything CI runs
+#   make run    start a local three-node cluster, ready for redis-cli
+#   make test   run all the tests that CI runs
 #
-# The target directory may be kept outside the checkout: set CARGO_TARGET_DIR.
+# To keep Cargo's build output outside the checkout, set CARGO_TARGET_DIR.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -12,27 +12,30 @@ SHELL := /bin/bash
 TARGET := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 GYRE := $(abspath $(TARGET)/release/gyre)
 STATIC := $(abspath $(TARGET)/static/gyre)
-# What needs no RocksDB.
+# The pure crates: those that can be built and tested without RocksDB.
 PURE := -p gyre-protocol -p gyre-storage -p gyre-collections -p gyre-cluster
-# A simulation draws the number of nodes from its seed unless it is given one.
+# The value of NODES that the user has set, if any, saved before the default below applies. If it is empty,
+# `make simulate` derives the number of nodes from each random seed.
 SIMULATED_NODES := $(NODES)
 NODES ?= 3
 PORT ?= 6379
 SEEDS ?= 1000
 FUZZ_SECONDS ?= 3600
-# Through how many of three nodes each client goes.
+# `make compat` tests each Redis client library through this many of the three nodes.
 ENTRIES ?= 1
-# The last release. `make upgrade` needs one with the same formats, so it applies again from 2.0.0 on.
+# The last release, from which `make upgrade` tests an upgrade. That release must have the same data and
+# network formats as this build. Version 1.0.0 does not, so `make upgrade` works only once 2.0.0 is released.
 RELEASED ?= 1.0.0
 
-# RocksDB is compiled in a package graph of its own (see scripts/rocksdb/Cargo.toml); everything else links it.
+# RocksDB is compiled separately from the workspace (see scripts/rocksdb/Cargo.toml). This command prefix
+# builds it if necessary, and tells Cargo to link the resulting library.
 WITH_ROCKSDB = ROCKSDB_LIB_DIR="$$(scripts/rocksdb.sh)"; export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1;
-# Tests with real processes run the program that users run.
+# Tests that start real server processes use the release binary, as users do.
 BLACKBOX = $(WITH_ROCKSDB) GYRE_BINARY="$(GYRE)" cargo test --workspace
 
 .PHONY: help deps build run test quick nightly check lint lint-pure unit simulate fuzz blackbox faults compat monitoring upgrade redis-suite jobs jobs-long commands bench static package package-check clean
 
-help: ## what there is to make
+help: ## list the targets
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
 
 deps: ## install missing system packages
@@ -44,14 +47,14 @@ build: deps ## build the server (about a quarter of an hour the first time)
 run: build ## start a local three-node cluster (NODES=3 PORT=6379); Ctrl-C stops it
 	$(GYRE) dev --nodes $(NODES) --port $(PORT)
 
-test: check blackbox compat ## everything CI runs
+test: check blackbox compat ## run all the tests that CI runs
 
-quick: deps lint-pure ## a minute and a half: format, lints and tests of the pure crates, a hundred simulated clusters
+quick: deps lint-pure ## check formatting, lint and test the crates that need no RocksDB, and simulate 100 clusters (about 90 seconds)
 	cargo test -q $(PURE)
 	cargo run -q -p gyre-simulation --bin simulate -- --seeds 100
 
 nightly: ENTRIES = 3
-nightly: test monitoring package-check ## what takes too long for every change: all deliberate bugs, purging at length, long storms
+nightly: test monitoring package-check ## run `make test` and all slow checks: mutation tests, long simulations, long fault scenarios and fuzzing
 	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test mutations --test transition --test commit -- --ignored
 	$(BLACKBOX) --test blackbox --test faults -- --ignored --test-threads 1
 	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000
@@ -60,9 +63,9 @@ nightly: test monitoring package-check ## what takes too long for every change: 
 	tests/mutants.py
 	fuzz/run.sh 30
 
-check: deps lint unit ## what every commit must pass: format, lints, unit and property tests, benchmarks that run
+check: deps lint unit ## run the checks that every commit must pass: formatting, lints, unit and property tests, and a benchmark smoke test
 
-# What needs no RocksDB is built without it, too.
+# Lints the pure crates and the simulation on their own, which also checks that they build without RocksDB.
 lint-pure:
 	cargo fmt --all --check
 	cargo clippy $(PURE) -p gyre-simulation --all-targets -- -D warnings
@@ -75,18 +78,18 @@ unit:
 	$(WITH_ROCKSDB) cargo test --workspace
 	$(WITH_ROCKSDB) cargo test --workspace --bench parse
 
-simulate: ## a whole cluster under virtual time, seed after seed (SEEDS=1000 FROM=0 NODES=5 HOURS=4; see docs/simulation.md)
+simulate: ## simulate a whole cluster in virtual time, once per random seed (SEEDS=1000 FROM=0 NODES=5 HOURS=4; see docs/simulation.md)
 	cargo run --profile simulation -p gyre-simulation --bin simulate -- --seeds $(SEEDS) $(if $(FROM),--from $(FROM)) \
 		$(if $(SIMULATED_NODES),--nodes $(SIMULATED_NODES)) $(if $(HOURS),--hours $(HOURS))
 
-fuzz: deps ## any bytes to all that reads them, any command to a cluster; an hour each (FUZZ_SECONDS=3600 ONLY="request commands")
+fuzz: deps ## fuzz each parser and decoder, and the commands of a cluster, for an hour each (FUZZ_SECONDS=3600 ONLY="request commands")
 	$(if $(filter-out commands,$(or $(ONLY),all)),fuzz/run.sh $(FUZZ_SECONDS) $(filter-out commands,$(ONLY)))
 ifneq ($(filter commands,$(or $(ONLY),commands)),)
 	$(WITH_ROCKSDB) cargo build
 	python3 compat/fuzz_commands.py --binary $(TARGET)/debug/gyre --seed new --seconds $(FUZZ_SECONDS)
 endif
 
-blackbox: build ## real processes: outages, crashes, faults, hostile bytes; the tour; does the benchmark run
+blackbox: build ## test real server processes with outages, crashes and malicious input; smoke-test the demo, the operations guide and the benchmarks
 	$(BLACKBOX) --test blackbox
 	$(BLACKBOX) --test faults -- --test-threads 1
 	python3 compat/tour.py --binary $(GYRE)
@@ -96,10 +99,10 @@ blackbox: build ## real processes: outages, crashes, faults, hostile bytes; the 
 	python3 benches/side_by_side.py --binary $(GYRE) --quick --only set,get --pipelines 16 --out $(TARGET)/bench-quick
 	python3 benches/frameworks.py --binary $(GYRE) --quick
 
-faults: build ## every fault scenario, the long ones too, with its table (network faults need root)
+faults: build ## run every fault scenario, including the long ones, and print the results (network faults need root)
 	$(BLACKBOX) --test faults -- --include-ignored --test-threads 1
 
-compat: build ## the same replies as redis-server; existing Redis clients against a three-node cluster
+compat: build ## compare Gyre's replies with those of redis-server, and test existing Redis clients against a three-node cluster
 	python3 compat/differential.py --binary $(GYRE)
 	for server in $$(scripts/newer-references.sh); do \
 		python3 compat/differential.py --binary $(GYRE) --redis $$server || exit 1; done
@@ -112,38 +115,38 @@ compat: build ## the same replies as redis-server; existing Redis clients agains
 	python3 compat/rotation.py --binary $(GYRE)
 	python3 compat/web.py --binary $(GYRE)
 
-monitoring: build ## the page in Chromium, `gyre top` in a terminal, contrib/ with promtool and Prometheus
+monitoring: build ## test the web UI in Chromium, `gyre top` in a terminal, and the files in contrib/ with promtool and Prometheus
 	scripts/install-deps.sh chromium:chromium promtool:prometheus
 	python3 compat/monitoring.py --binary $(GYRE)
 
-upgrade: build ## from the last release to this build, node after node, under load (RELEASED=version for another)
+upgrade: build ## test a rolling upgrade under load from the last release to this build (RELEASED=version selects another release)
 	old="$$(scripts/released.sh $(RELEASED))"; python3 compat/upgrade.py --old "$$old" --binary $(GYRE)
 
-redis-suite: build ## all of Redis's own tests that Gyre is asked, against a three-node cluster (see docs/redis-suite.md)
+redis-suite: build ## run all applicable tests of Redis's own test suite against a three-node cluster (see docs/redis-suite.md)
 	python3 compat/suite.py --binary $(GYRE)
 
-jobs: build ## real frameworks (Celery, BullMQ, Socket.IO, …) do their jobs with three nodes, each exactly once
+jobs: build ## run real frameworks (Celery, BullMQ, Socket.IO, …) on three nodes, and check that each job runs exactly once
 	python3 compat/jobs.py --binary $(GYRE)
 
-jobs-long: build ## the same with 10,000 jobs each, then while nodes are killed
+jobs-long: build ## like `make jobs`, with 10,000 jobs per framework: first without faults, then while nodes are killed
 	python3 compat/jobs.py --binary $(GYRE) --jobs 10000
 	python3 compat/jobs.py --binary $(GYRE) --jobs 10000 --kill
 
-commands: build ## write docs/compatibility.md: which commands of Redis there are
+commands: build ## generate docs/compatibility.md, which lists the Redis commands that Gyre supports
 	python3 compat/commands.py --binary $(GYRE)
 
-bench: build ## side by side with redis-server and Valkey: tables, JSON and a plot
+bench: build ## compare the performance of Gyre with redis-server and Valkey; produces tables, JSON and a chart
 	python3 benches/side_by_side.py --binary $(GYRE)
 	python3 benches/frameworks.py --binary $(GYRE)
 	python3 benches/tails.py --binary $(GYRE)
 
-static: build ## the server once more, needing no libraries, in target/static
+static: build ## build a statically linked server in target/static
 	$(WITH_ROCKSDB) packaging/static.sh $(STATIC)
 
-package: static ## a .deb, a tarball, and what a container image is built from, in target/package
+package: static ## build a .deb, a tarball and the build context of a container image in target/package
 	packaging/build.sh $(GYRE) $(STATIC) $(TARGET)/package
 
-package-check: static ## install, upgrade and remove them in a Debian that is thrown away (needs root)
+package-check: static ## install, upgrade and remove the packages in a disposable Debian container (needs root)
 	packaging/check.sh $(GYRE) $(STATIC) $(TARGET)/package-check
 
 clean:

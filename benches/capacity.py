@@ -1,8 +1,13 @@
 #!/usr/bin/env python3
 """Measures the cost of a request on clusters of 1, 3, 6 and 12 local nodes, and compares it with the model in docs/capacity.md.
 
-Clients send requests to all nodes at fixed rates, without routing by key. Segments and bytes cover all loopback traffic, including the
-clients', so the machine must be otherwise idle. The model's two parameters are fitted to 1 and 3 nodes, and validated on 6 and 12.
+Clients send requests to all nodes at fixed rates, without routing by key. The columns "segments" (TCP
+segments) and "bytes" are averages per request. They count all traffic on the loopback interface, including
+that of the clients, so the machine must be otherwise idle.
+
+The model predicts the CPU time of a request from two parameters: a fixed cost on the coordinator ("own"), and
+a cost for each request to a peer ("each"). The parameters are fitted to the measurements of 1 and 3 nodes, so
+the measurements of 6 and 12 nodes test the prediction.
 """
 
 import argparse
@@ -32,10 +37,12 @@ def main():
     results = {(*case, nodes): stats for nodes in NODES for case, stats in measure_cluster(nodes, options)}
     rows = []
     for (test, rate, nodes), stats in sorted(results.items()):
-        # `own` is the fixed CPU cost on the coordinator, and `each` is the cost of one peer request.
-        each, own = statistics.linear_regression(*zip(*((peer_requests(test, n), results[test, rate, n]["CPU µs"]) for n in NODES[:2])))
+        # Fit the model's two parameters to the two smallest clusters.
+        points = ((peer_requests(test, n), results[test, rate, n]["CPU µs"]) for n in NODES[:2])
+        peer_request_us, fixed_us = statistics.linear_regression(*zip(*points))
         row = {"test": test.upper(), "requests/s": rate, "nodes": nodes, "peer requests": peer_requests(test, nodes)}
-        rows.append(row | stats | {"own µs": own, "each µs": each, "model µs": own + each * peer_requests(test, nodes)})
+        predicted_us = fixed_us + peer_request_us * peer_requests(test, nodes)
+        rows.append(row | stats | {"own µs": fixed_us, "each µs": peer_request_us, "model µs": predicted_us})
     print(report.markdown(rows))
 
 
@@ -43,6 +50,8 @@ def peer_requests(test, nodes):
     """Returns the average number of node-to-node requests that one client request causes at QUORUM."""
     if nodes == 1:
         return 0.0
+    # With three replicas, the node that receives the request is a replica of the key with probability 3 /
+    # nodes, and its primary with probability 1 / nodes. In that case, one of the requests is local.
     return {"set": 3 - 3 / nodes, "get": 2 - 3 / nodes, "incr": 3 - 1 / nodes}[test]
 
 
@@ -53,7 +62,7 @@ def measure_cluster(nodes, options):
     def run(test, rate):
         before = loopback_traffic()
         stats = paced.run(system.cluster.ports, system.pids, test, rate, 1.0, KEYS)
-        size, segments = (after - count for after, count in zip(loopback_traffic(), before))
+        size, segments = (end - start for end, start in zip(loopback_traffic(), before))
         return {"segments": segments / rate, "bytes": size // rate, "p99 ms": stats["p99 ms"], "CPU µs": stats["CPU µs"]}
 
     try:

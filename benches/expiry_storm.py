@@ -34,17 +34,20 @@ def main():
             # Use a separate process group, so that Ctrl-C reaches only this script, which then stops the cluster.
             dev = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
             try:
-                storm(options, directory, dev.pid)
+                measure_expiry(options, directory, dev.pid)
             finally:
                 dev.send_signal(signal.SIGTERM)
                 dev.wait(timeout=30)
 
 
-def storm(options, directory, dev):
-    """Loads the keys, and measures from shortly before they expire until all are swept. `dev` is the PID of `gyre dev`."""
+def measure_expiry(options, directory, dev_pid):
+    """Loads the keys, and measures from shortly before they expire until the sweeper has removed them all.
+
+    `dev_pid` is the PID of `gyre dev`, the parent process of the nodes.
+    """
     ports = [options.port + index for index in range(options.nodes)]
     wait_for_cluster(ports, options.nodes)
-    pids = children(dev)
+    pids = children(dev_pid)
     load(ports[0], options.hot_keys, options.value_bytes, "key:{:012d}", None)
     expires_at = time.time() + options.lead
     started = time.monotonic()
@@ -59,24 +62,27 @@ def storm(options, directory, dev):
     while time.time() < deadline:
         elapsed, cpu = time.time() - expires_at, cpu_seconds(pids)
         stats = [benchmark(options, test) for test in ("get", "set")]
-        swept_keys = sum(swept(port) for port in ports)
+        swept_keys = sum(swept_count(port) for port in ports)
         cells = [f"{value:.2f}" if value < 1_000 else f"{value:,.0f}" for row in stats for value in row]
         print(f"| {elapsed:.0f} | {swept_keys:,} | {' | '.join(cells)} | {cpu_seconds(pids) - cpu:.1f} |", flush=True)
         if swept_keys >= total:
             break
-    while sum(swept(port) for port in ports) < total:
+    while sum(swept_count(port) for port in ports) < total:
         time.sleep(0.5)
     print(f"all keys were swept {time.time() - expires_at:.0f} s after they expired; {disk_bytes(directory) / 1e6:.0f} MB on disk")
 
 
-def load(port, keys, value_bytes, name, expires_at_ms):
-    """Writes `keys` keys, named by the format string `name`. They expire at `expires_at_ms`, or never if that is None."""
+def load(port, keys, value_bytes, key_format, expires_at_ms):
+    """Writes `keys` keys, whose names are built from `key_format` and a sequence number.
+
+    The keys expire at `expires_at_ms`, or never if that is None.
+    """
     value = b"x" * value_bytes
     expiry_args = [] if expires_at_ms is None else [b"PXAT", str(expires_at_ms).encode()]
     with socket.create_connection(("127.0.0.1", port)) as connection:
         for first in range(0, keys, BATCH_KEYS):
             numbers = range(first, min(first + BATCH_KEYS, keys))
-            connection.sendall(b"".join(encode_command([b"SET", name.format(n).encode(), value, *expiry_args]) for n in numbers))
+            connection.sendall(b"".join(encode_command([b"SET", key_format.format(n).encode(), value, *expiry_args]) for n in numbers))
             bytes_left = len(numbers) * len(b"+OK\r\n")
             while bytes_left > 0:
                 reply = connection.recv(1 << 20)
@@ -99,8 +105,8 @@ def benchmark(options, test):
     return float(row["rps"]), float(row["p50_latency_ms"]), float(row["p99_latency_ms"])
 
 
-def swept(port):
-    """Returns the number of expired keys that a node has swept."""
+def swept_count(port):
+    """Returns the number of expired keys that the expiry sweeper of one node has removed."""
     lines = redis_cli(port, "INFO", "stats").splitlines()
     return int(next(line for line in lines if line.startswith("expired_keys:")).split(":")[1])
 

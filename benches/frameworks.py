@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Compares Gyre with redis-server on application workloads: transactions, scripts, a job queue and pub/sub.
 
-Rounds are interleaved, and each measurement starts when the servers are idle. For each case and system, prints the median
-throughput, its ratio to Redis (higher is better), and the CPU time of all server processes.
+Each round runs every case (workload) on each system in turn, so that other load on the machine affects all
+systems equally. Each measurement starts when the servers are idle. For each case and system, prints the
+median throughput, its ratio to Redis (higher is better), and the CPU time of all server processes.
 """
 
 import argparse
@@ -17,11 +18,12 @@ sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 from side import client, measure  # noqa: E402
 from side.systems import BINARY, SYSTEMS  # noqa: E402
 
+# redis-server, Gyre with one node, and Gyre with three nodes.
 SYSTEMS_MEASURED = ("redis", "one", "three")
 KEYS = 100_000
-MULTI_SETS = 10
+SETS_PER_TRANSACTION = 10
 
-ONE_KEY = """
+ONE_KEY_SCRIPT = """
 local n = redis.call('INCR', KEYS[1])
 if n > 1000000 then
   redis.call('SET', KEYS[1], 0)
@@ -33,7 +35,7 @@ if left < 0 then
 end
 return n
 """
-FIVE_KEYS = """
+FIVE_KEYS_SCRIPT = """
 local sum = 0
 for i = 1, 5 do
   local value = tonumber(redis.call('GET', KEYS[i]) or 0)
@@ -45,8 +47,10 @@ for i = 1, 5 do
 end
 return sum
 """
-# ADD has the commands of BullMQ's addStandardJob script. WORK has those of moveToActive and moveToFinished, for one job.
-ADD = """
+# `ADD_JOB_SCRIPT` runs the same commands as the `addStandardJob` script of BullMQ, a job queue library.
+# `PROCESS_JOB_SCRIPT` runs the commands that BullMQ's `moveToActive` and `moveToFinished` scripts run for one
+# job.
+ADD_JOB_SCRIPT = """
 local id = redis.call('INCR', KEYS[1] .. 'id')
 local job = KEYS[1] .. id
 redis.call('HMSET', job, 'name', 'mail', 'data', ARGV[1], 'opts', '{}', 'timestamp', ARGV[2], 'delay', 0, 'priority', 0)
@@ -59,7 +63,7 @@ end
 redis.call('XADD', KEYS[1] .. 'events', 'MAXLEN', '~', 10000, '*', 'event', 'waiting', 'jobId', id)
 return id
 """
-WORK = """
+PROCESS_JOB_SCRIPT = """
 local id = redis.call('RPOPLPUSH', KEYS[1] .. 'wait', KEYS[1] .. 'active')
 if not id then
   return redis.error_reply('the queue is empty')
@@ -80,17 +84,17 @@ return #data
 
 
 def multi(system, requests):
-    """Benchmarks a transaction of ten SETs. Like every case, returns operations per second."""
+    """Benchmarks a transaction of ten SETs. Returns operations per second, like every function in `CASES`."""
     def make_request():
-        sets = (client.request("set", f"key:{random.randrange(KEYS)}", "value") for _ in range(MULTI_SETS))
+        sets = (client.request("set", f"key:{random.randrange(KEYS)}", "value") for _ in range(SETS_PER_TRANSACTION))
         return client.request("multi") + b"".join(sets) + client.request("exec")
 
-    expected = b"+OK\r\n" + b"+QUEUED\r\n" * MULTI_SETS + b"*%d\r\n" % MULTI_SETS + b"+OK\r\n" * MULTI_SETS
+    expected = b"+OK\r\n" + b"+QUEUED\r\n" * SETS_PER_TRANSACTION + b"*%d\r\n" % SETS_PER_TRANSACTION + b"+OK\r\n" * SETS_PER_TRANSACTION
     return client.repeat(system.port, measure.CLIENTS, requests, make_request, expected)
 
 
 def script(text, *args):
-    """Returns a case that runs the script `text` with the EVAL arguments `args`."""
+    """Returns a benchmark function that runs the script `text` with the EVAL arguments `args`."""
     def run(system, requests):
         command = ["eval", " ".join(text.split("\n")).strip(), *map(str, args)]
         return measure.benchmark(system.port, system.pids, requests, KEYS, command)["rps"]
@@ -99,7 +103,10 @@ def script(text, *args):
 
 
 def publish(subscriber_count):
-    """Returns a case that publishes to `subscriber_count` subscribers, and waits until they have received every message."""
+    """Returns a benchmark function that publishes to `subscriber_count` subscribers.
+
+    That function waits until the subscribers have received every message.
+    """
     def run(system, requests):
         requests //= 10 if subscriber_count > 1 else 1
         message_bytes = len(b"*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$4\r\ntext\r\n")
@@ -117,17 +124,17 @@ def blocking_pop(system, requests):
 
 
 def queue(system, requests):
-    """Adds jobs to one queue, and then processes them."""
-    rates = [script(text, 1, "bull:mail:", "worker:1", 1766600000000)(system, requests) for text in (ADD, WORK)]
+    """Adds jobs to one queue, and then processes them. Returns the average number of scripts per second."""
+    rates = [script(text, 1, "bull:mail:", "worker:1", 1766600000000)(system, requests) for text in (ADD_JOB_SCRIPT, PROCESS_JOB_SCRIPT)]
     return statistics.harmonic_mean(rates)
 
 
 RANDOM_KEYS = [f"{name}:__rand_int__" for name in "abcde"]
 CASES = {
     "MULTI of 10 SET": multi,
-    "script, one key": script(ONE_KEY, 1, RANDOM_KEYS[0]),
-    "script, five keys": script(FIVE_KEYS, 5, *RANDOM_KEYS),
-    "scripts of one queue": queue,
+    "script, one key": script(ONE_KEY_SCRIPT, 1, RANDOM_KEYS[0]),
+    "script, five keys": script(FIVE_KEYS_SCRIPT, 5, *RANDOM_KEYS),
+    "job queue scripts": queue,
     "LPUSH to BRPOP": blocking_pop,
     "PUBLISH to 1": publish(1),
     "PUBLISH to 100": publish(100),
@@ -157,7 +164,7 @@ def main():
     print("| | " + " | ".join(f"{SYSTEMS[name].title} | ratio | CPU s" for name in SYSTEMS_MEASURED) + " |")
     print("|" + "---|" * (1 + 3 * len(SYSTEMS_MEASURED)))
     for case in options.only:
-        rates = {name: [statistics.median(part) for part in zip(*results[case, name])] for name in SYSTEMS_MEASURED}
+        rates = {name: [statistics.median(values) for values in zip(*results[case, name])] for name in SYSTEMS_MEASURED}
         cells = [f"{rate:,.0f} | {rate / rates['redis'][0]:.2f} | {cpu_seconds:.2f}" for rate, cpu_seconds in rates.values()]
         print(f"| {case} | " + " | ".join(cells) + " |")
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Times `gyre import` into three new nodes, from a running Redis and from its dump file.
+"""Times `gyre import` into a new three-node cluster, from a running Redis server and from its dump file.
 
 Exits non-zero if a key is missing, or if an import takes longer than --limit-seconds.
 """

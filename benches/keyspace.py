@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Compares Gyre with redis-server on commands that cover the whole keyspace: DBSIZE, INFO keyspace, RANDOMKEY, full SCANs and KEYS.
 
-Measures with a million live keys, after deleting them, after a restart, after flushing them, and after they have expired. Removed keys
-should add almost no cost. Prints a table of durations in milliseconds, and the number of calls that a full SCAN takes.
+The commands are timed in five states: with a million live keys, after the keys have been deleted, after a
+restart, after FLUSHALL, and after the keys have expired. Keys that have been removed should hardly slow the
+commands down. Prints a table of durations in milliseconds, and the number of calls that a full SCAN takes.
 """
 
 import argparse
@@ -20,7 +21,7 @@ from side.systems import ROOT, SYSTEMS, load  # noqa: E402
 from harness.resp import Resp, wait_until  # noqa: E402
 
 VALUE_BYTES = 64
-CALLS = 101
+CALLS_PER_COMMAND = 101
 DELETE_BATCH_KEYS = 1_000
 EXPIRY_SECONDS = 2
 EXPIRY_TIMEOUT_SECONDS = 300.0
@@ -42,7 +43,11 @@ def main():
 
 
 def prepare_state(system, state, keys):
-    """Loads `keys` keys and removes them as `state` specifies. The state "restarted" only restarts the servers."""
+    """Puts the system into `state`.
+
+    Loads `keys` keys, and then deletes, flushes or expires them, unless `state` is "live". For the state
+    "restarted", only restarts the servers.
+    """
     if state == "restarted":
         system.restart()
         return
@@ -65,7 +70,8 @@ def prepare_state(system, state, keys):
 def measure_commands(port):
     """Times each command, and returns the cells of one table row."""
     with Resp(f"127.0.0.1:{port}", 600.0) as client:
-        single_calls = [median_ms(lambda args=args: client.call(*args), CALLS) for args in (["DBSIZE"], ["INFO", "keyspace"], ["RANDOMKEY"])]
+        commands = (["DBSIZE"], ["INFO", "keyspace"], ["RANDOMKEY"])
+        single_calls = [median_ms(lambda args=args: client.call(*args), CALLS_PER_COMMAND) for args in commands]
         calls, cursor = 0, None
         while cursor != b"0":
             cursor, _ = client.call("SCAN", cursor or "0", "COUNT", "1000")
@@ -82,6 +88,7 @@ def scan(port, count):
         while True:
             client.sendall(b"SCAN %s COUNT %d\r\n" % (cursor, count))
             page = client.recv(1 << 20)
+            # A complete reply has four lines of headers and cursor, followed by two lines per key.
             while page.count(b"\r\n") < 4 or page.count(b"\r\n") < 4 + 2 * int(page.split(b"\r\n", 4)[3][1:]):
                 page += client.recv(1 << 20)
             cursor = page.split(b"\r\n", 3)[2]
@@ -89,10 +96,10 @@ def scan(port, count):
                 return
 
 
-def median_ms(action, times):
-    """Calls `action` `times` times, and returns its median duration in milliseconds."""
+def median_ms(action, repetitions):
+    """Calls `action` repeatedly, and returns its median duration in milliseconds."""
     durations = []
-    for _ in range(times):
+    for _ in range(repetitions):
         started = time.monotonic()
         action()
         durations.append((time.monotonic() - started) * 1_000)
@@ -103,7 +110,7 @@ def parse_arguments():
     """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     binary = os.path.join(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")), "release", "gyre")
-    parser.add_argument("--binary", default=binary, help="the server to measure")
+    parser.add_argument("--binary", default=binary, help="gyre binary")
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=["redis", "one", "three"])
     states = ["live", "deleted", "restarted", "flushed", "expired"]

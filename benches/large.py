@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Measures a hash much larger than memory on three nodes: single-field commands, anti-entropy repair of a replica, and DEL.
+"""Measures operations on one hash that is much larger than a node's memory limit, on three nodes.
 
-Prints durations, the bytes that anti-entropy has sent, and the peak memory of each node.
+The operations are single-field commands, the repair of a replica by anti-entropy, and DEL. Prints durations,
+the bytes that anti-entropy has sent, and the peak memory of each node.
 """
 
 import argparse
@@ -34,7 +35,8 @@ def main():
     system = Three(options.binary)
     try:
         step(system, f"write {options.fields:,} fields", lambda: fill(system.port, options.fields))
-        # Limit memory only after loading. Otherwise writing each field would need a disk read, which takes ten times as long.
+        # Limit memory only after loading. Otherwise writing each field would need a disk read, and loading
+        # would take ten times as long.
         system.cluster.extra_flags += ["--memory", MEMORY]
         step(system, f"restart all nodes with {MEMORY}", system.restart)
         with Resp(system.cluster.addresses[0], TIMEOUT_SECONDS) as node:
@@ -59,7 +61,10 @@ def fill(port, fields):
 
 
 def measure_repair(system, node):
-    """Makes a replica miss one field, and measures how long it takes to receive the field without read repair."""
+    """Writes one field while a replica is down, and measures how soon the restarted replica has the field.
+
+    The replica is polled at consistency level ONE, so that the polling does not trigger read repair.
+    """
     system.cluster.processes[2].stop()
     node.call("HSET", "large", "missed", "1")
     before = sum(repair_bytes(address) for address in system.cluster.addresses[:2])

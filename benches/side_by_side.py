@@ -1,14 +1,17 @@
 #!/usr/bin/env python3
-"""Compares Gyre with redis-server, Valkey and Kvrocks in one run on the same cores, with redis-benchmark as the client.
+"""Compares Gyre with redis-server, Valkey and Kvrocks on the same CPU cores, using redis-benchmark.
 
-All servers stay up throughout. Rounds are interleaved, so that other load on the machine affects all systems equally, and each
-measurement starts when the servers are idle. All keys are preloaded, so every GET hits.
+All servers stay up throughout. Each round runs every test on each system in turn, so that other load on the
+machine affects all systems equally. Each measurement starts when the servers are idle. All keys are
+preloaded, so every GET finds its key.
 
-The tests are redis-benchmark's defaults and the YCSB workloads. A test that supports random keys or elements (-r) runs twice: with
-them, and on a single key or element ("set 1"), which is redis-benchmark's default.
+The tests are redis-benchmark's defaults and the YCSB workloads. A test that supports random keys or elements
+(-r) runs in two variants. One uses random keys or elements. The other uses a single key or element, as
+redis-benchmark does by default, and has " 1" appended to its name, as in "set 1".
 
-Reports medians over the rounds: throughput, its ratio to the faster of Redis and Valkey, p50, p99, and the CPU seconds and context
-switches of all server processes per million operations. Also reports peak memory. Prints a table, and writes JSON and an SVG chart.
+Reports medians over the rounds: throughput, its ratio to the faster of Redis and Valkey, p50, p99, and the
+CPU seconds and context switches of all server processes per million operations. Also reports peak memory.
+Prints a table, and writes JSON and an SVG chart.
 """
 
 import argparse
@@ -56,7 +59,10 @@ def main():
 
 
 def run_rounds(running, cases, options):
-    """Runs every case on every system `options.rounds` times. The order of systems rotates, and is reversed in every second round."""
+    """Runs every case (a test with a pipeline depth) on every system, `options.rounds` times.
+
+    The order of the systems rotates from round to round, and is reversed in every second round.
+    """
     names, results = list(running), []
     all_pids = [pid for system in running.values() for pid in system.pids]
     for number in range(options.rounds):
@@ -126,7 +132,7 @@ def parse_arguments():
     parser.add_argument("--requests", type=positive, default=50_000, help="requests per test; four times as many with pipelining")
     parser.add_argument("--keys", type=positive, default=1_000_000, help="number of keys to preload")
     parser.add_argument("--quick", action="store_true", help="smoke test: 2 rounds, 20,000 requests, 50,000 keys")
-    parser.add_argument("--only", type=some_of(tests), default=",".join(tests), help="tests to run; the suffix ` 1` means a single key or element")
+    parser.add_argument("--only", type=some_of(tests), default=",".join(tests), help="tests to run; a name such as 'set 1' runs the test on a single key or element")
     parser.add_argument("--pipelines", type=positives, default="1,16", help="pipeline depths")
     parser.add_argument("--systems", type=some_of(SYSTEMS), default=",".join(DEFAULT_SYSTEMS), help=systems)
     parser.add_argument("--out", default=os.path.join(ROOT, "bench-results"), help="output directory")

@@ -1,8 +1,12 @@
 #!/usr/bin/env python3
-"""Measures tail latency at half the peak rate: one node compared with Redis and Valkey, and three nodes during faults and background work.
+"""Measures tail latency under a load of half the peak throughput.
 
-The client is open-loop (it does not wait for replies), so stalls are measured in full. Results are medians of short runs. In the comparison,
-runs are interleaved, and every system gets half the peak rate of the slowest one.
+The benchmark has two parts. The part "comparison" compares one Gyre node with Redis and Valkey. The part
+"events" measures three nodes during faults and background work.
+
+The client is open-loop (it does not wait for replies), so a pause of the server counts toward the latency of
+every request that was due during it. Results are medians of short runs. In the comparison, the systems take
+turns, and all of them receive requests at the same rate: half the peak throughput of the slowest system.
 """
 
 import argparse
@@ -20,6 +24,7 @@ from side.systems import BINARY, REFERENCES, SYSTEMS, Three, load  # noqa: E402
 
 from harness.resp import Resp  # noqa: E402
 
+# Number of requests with which the peak throughput is measured.
 PEAK_REQUESTS = 30_000
 DEADLINE_SECONDS = 300.0
 
@@ -33,11 +38,14 @@ def main():
 
 
 def comparison(stack, options):
-    """Yields a row for each test and system. Ratios are relative to the reference server with the higher peak rate."""
+    """Yields a row for each test and system.
+
+    Ratios are relative to Redis or Valkey, whichever has the higher peak throughput.
+    """
     running = {name: start(stack, SYSTEMS[name], options) for name in (*REFERENCES, *options.systems)}
     pids = [pid for system in running.values() for pid in system.pids]
     for test in options.only:
-        peaks = {name: peak(system, test, options) for name, system in running.items()}
+        peaks = {name: peak_throughput(system, test, options) for name, system in running.items()}
         rate, runs = round(min(peaks.values()) / 2), {name: [] for name in running}
         for number in range(options.rounds):
             for name, system in list(running.items())[:: -1 if number % 2 else 1]:
@@ -53,12 +61,12 @@ def comparison(stack, options):
 def events(stack, options):
     """Yields a row of SET latencies on three nodes for each event: memtable flushes, anti-entropy, an outage, a restart and a join."""
     system = start(stack, Three, options)
-    cluster, rate, runs = system.cluster, round(peak(system, "set", options) / 2), {}
+    cluster, rate, runs = system.cluster, round(peak_throughput(system, "set", options) / 2), {}
 
     def run():
         return paced.run([system.port], [], "set", rate, options.seconds, options.keys)
 
-    def during(event):
+    def measure_during(event):
         runs[event] = [run() for _ in range(options.rounds)]
 
     deadline = time.monotonic() + DEADLINE_SECONDS
@@ -67,15 +75,15 @@ def events(stack, options):
         runs.setdefault("baseline" if sst_files(cluster) == before else "memtable flush", []).append(stats)
     with Resp(cluster.addresses[0]) as node:
         node.call("GYRE", "REPAIR")
-    during("anti-entropy")
+    measure_during("anti-entropy")
     cluster.kill(2)
-    during("one node down")
+    measure_during("one node down")
     cluster.start(2)
-    during("node restart")
+    measure_during("node restart")
     cluster.add_node()
     while cluster.ring_state(0)[0] in ("none", "pending") and time.monotonic() < deadline:
         run()
-    during("fourth node joining")
+    measure_during("fourth node joining")
     baseline = report.medians(runs["baseline"])["p99 ms"]
     for event, stats in runs.items():
         median, worst = report.medians(stats), max(run["p99 ms"] for run in stats)
@@ -94,7 +102,7 @@ def start(stack, kind, options):
     return system
 
 
-def peak(system, test, options):
+def peak_throughput(system, test, options):
     """Returns the requests per second that redis-benchmark reaches."""
     measure.wait_idle(system.pids)
     return measure.run(system.port, system.pids, test, 1, PEAK_REQUESTS, options.keys, len(paced.VALUE))["rps"]

@@ -1,8 +1,12 @@
 #!/usr/bin/env python3
-"""Tests the client-side caches of redis-py and node-redis, which read through one node while a client writes through another.
+"""Tests the client-side caches of redis-py and node-redis on a three-node Gyre cluster.
 
-A cache must never return a value that is staler than `tracking-staleness-ms`, even while the third node is paused, or killed and
-restarted. Exits non-zero if one does, or if the caches do not reduce the number of reads that reach the server.
+Two readers, one for each library, connect to the first node. They repeatedly read the key `cache:busy`, which
+a writer keeps changing through the second node, and the key `cache:quiet`, which never changes.
+
+A cache must never return a value that is staler than `tracking-staleness-ms`, even while the third node is
+paused, or killed and restarted. The script exits with a non-zero status if a cache returns such a value, or
+if the caches do not reduce the number of reads that reach the server.
 """
 
 import argparse
@@ -27,8 +31,9 @@ TOLERANCE_MS = 50
 HEALTHY_SECONDS, PAUSED_SECONDS, KILLED_SECONDS = 3.0, 4.0, 3.0
 WRITE_INTERVAL_SECONDS = 0.02
 GETS_PER_WRITE_MAX = 8
-"""With caching, the two readers need one GET each per write. Without it they would send about a hundred. This is measured while all
-nodes are healthy, because a paused node invalidates all cache entries.
+"""With caching, each of the two readers sends one GET per write. Without caching, they would send about a
+hundred. The number is measured while all nodes are healthy, because the first node invalidates all of its
+clients' cache entries when another node stops responding.
 """
 
 
@@ -54,7 +59,7 @@ class Writer(threading.Thread):
 
 
 def main():
-    """Runs both readers concurrently while the third node fails. Returns the exit status."""
+    """Runs the writer and both readers, and meanwhile pauses and kills the third node. Returns the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
@@ -70,7 +75,7 @@ def main():
         writer.start()
         readers = {name: start_reader(command, environment, gyre.addresses[0]) for name, (command, environment) in commands.items()}
         try:
-            gets = measure_gets_per_write(gyre.addresses[0])
+            gets_per_write = measure_gets_per_write(gyre.addresses[0])
             inject_faults(gyre)
             outputs = {name: reader.communicate(input="", timeout=30)[0] for name, reader in readers.items()}
         finally:
@@ -79,22 +84,22 @@ def main():
             for reader in readers.values():
                 reader.kill()
                 reader.wait()
-    print(f"with all nodes healthy, the node received {gets:.1f} GETs per write")
+    print(f"with all nodes healthy, the node received {gets_per_write:.1f} GETs per write")
     failures = [reader_failed(name, output, writer.acked) for name, output in outputs.items()]
-    return 1 if sum(failures) or gets > GETS_PER_WRITE_MAX else 0
+    return 1 if sum(failures) or gets_per_write > GETS_PER_WRITE_MAX else 0
 
 
 def measure_gets_per_write(address):
     """Lets both caches warm up, and then returns how many GETs the node at `address` receives per write."""
 
-    def calls(node, command):
+    def call_count(node, command):
         return int(node.call("INFO", "commandstats").decode().split(f"cmdstat_{command}:calls=")[1].split(",")[0])
 
     time.sleep(HEALTHY_SECONDS)
     with Resp(address) as node:
-        before = calls(node, "get")
+        before = call_count(node, "get")
         time.sleep(HEALTHY_SECONDS)
-        return (calls(node, "get") - before) / (HEALTHY_SECONDS / WRITE_INTERVAL_SECONDS)
+        return (call_count(node, "get") - before) / (HEALTHY_SECONDS / WRITE_INTERVAL_SECONDS)
 
 
 def inject_faults(gyre):
@@ -119,20 +124,25 @@ def start_reader(command, environment, address):
 
 
 def reader_failed(name, output, acked):
-    """Prints a reader's statistics. Returns true if it saw a value that was too stale, or read too little for a valid test."""
-    staleness_ms, quiet_reads, values = 0, 0, 0
+    """Prints a reader's statistics. Returns true if the reader saw a value that was too stale, or made too few
+    reads for a valid test.
+
+    `output` is what the reader printed, and `acked` maps each written number to the time of its acknowledgment.
+    A value is stale from the moment at which the next write was acknowledged.
+    """
+    staleness_ms, quiet_reads, value_count = 0, 0, 0
     numbers = sorted(acked)
     for line in output.splitlines():
         value, _, last_seen_ms = line.split()
         if value == "quiet":
             quiet_reads = int(line.split()[1])
             continue
-        values += 1
+        value_count += 1
         newer = next((number for number in numbers if number > int(value)), None)
         if newer is not None:
             staleness_ms = max(staleness_ms, float(last_seen_ms) - acked[newer])
-    print(f"{name}: {values} values, stale for at most {staleness_ms:.0f} ms; {quiet_reads} reads of an unchanged key")
-    return staleness_ms > STALENESS_MS_MAX + TOLERANCE_MS or values < 100 or quiet_reads < 1_000
+    print(f"{name}: {value_count} values, stale for at most {staleness_ms:.0f} ms; {quiet_reads} reads of an unchanged key")
+    return staleness_ms > STALENESS_MS_MAX + TOLERANCE_MS or value_count < 100 or quiet_reads < 1_000
 
 
 if __name__ == "__main__":

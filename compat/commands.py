@@ -1,8 +1,10 @@
 #!/usr/bin/env python3
 """Generates docs/compatibility.md, which lists every command of Redis 7.2 and whether Gyre supports it.
 
-The lists come from each server's COMMAND reply, and the notes from commands.txt. The script fails if an unsupported command has no
-note, or if a note is about an unknown command or is in the wrong section.
+The script asks a Redis server and a Gyre node which commands they have. It takes the notes about individual
+commands from commands.txt, which has the sections `[missing]` (unsupported commands) and `[different]`
+(supported commands that differ from Redis). The script fails if an unsupported command has no note, or if a
+note is about an unknown command or is in the wrong section.
 """
 
 import argparse
@@ -33,11 +35,13 @@ TITLES = {
 
 
 def main():
-    """Writes or checks the page. Returns 1 if commands.txt has errors, or if `--check` finds the page out of date."""
+    """Writes or checks the page. Returns 1 if commands.txt has errors, or if `--check` finds the page out of
+    date.
+    """
     options = parse_arguments()
     with DurableRedis(options.redis or reference_redis()) as redis:
-        redis_commands = {name: entry for name, entry in query_commands(redis.addresses[0]).items() if since(entry) <= VERSION}
-    if VERSION not in map(since, redis_commands.values()):
+        redis_commands = {name: entry for name, entry in query_commands(redis.addresses[0]).items() if introduced_in(entry) <= VERSION}
+    if VERSION not in map(introduced_in, redis_commands.values()):
         sys.exit("this Redis is older than 7.2: specify a newer one with --redis")
     with GyreCluster(options.binary, nodes=1) as gyre:
         gyre_commands = query_commands(gyre.addresses[0])
@@ -75,14 +79,20 @@ def parse_arguments():
 
 
 def reference_redis():
-    """Returns the path of the reference redis-server 7.2, or else the one on the PATH."""
+    """Returns the path of the redis-server 7.2 that scripts/newer-references.sh installs. If that script
+    installs nothing, falls back to the `redis-server` on the PATH.
+    """
     script = os.path.join(ROOT, "scripts", "newer-references.sh")
     found = subprocess.run([script], stdout=subprocess.PIPE, text=True, check=True).stdout.split()
     return next((path for path in found if path.endswith("redis-server")), "redis-server")
 
 
 def query_commands(address):
-    """Returns a server's `COMMAND DOCS` entries by name, with the `flags` from `COMMAND`. Containers are replaced by their subcommands."""
+    """Returns a server's `COMMAND DOCS` entries by command name, and adds the `flags` from `COMMAND` to them.
+
+    A command that has subcommands, such as `CLIENT`, is replaced by one entry per subcommand, with a name
+    such as `client|kill`.
+    """
     with Resp(address) as server:
         docs, infos = to_dict(server.call("COMMAND", "DOCS")), server.call("COMMAND")
     flags = {info[0]: info[2] for info in infos}
@@ -110,7 +120,7 @@ def options_of(entry):
     return {option for option in found if option[:1].isalpha()}
 
 
-def since(entry):
+def introduced_in(entry):
     """Returns the Redis version that introduced a command, such as `(7, 2)`."""
     return tuple(int(part) for part in entry[b"since"].split(b".")[:2])
 
@@ -119,6 +129,8 @@ def read_notes(redis_commands, gyre_commands):
     """Returns the notes by command name, and a list of the errors in commands.txt."""
     notes, errors, group_notes = {}, [], []
     for section, pattern, note in read_lines():
+        # `@name` stands for all unsupported commands that have the group or flag `name`, and have no note of
+        # their own.
         if pattern.startswith("@"):
             group_notes.append((pattern[1:], note))
             continue
@@ -127,6 +139,7 @@ def read_notes(redis_commands, gyre_commands):
             errors.append(f"no Redis command matches {pattern}")
         for name in names:
             is_missing = name not in gyre_commands
+            # A pattern such as `module|*` does not apply to a `HELP` subcommand that Gyre supports.
             if name.endswith("|help") and "*" in pattern and not is_missing:
                 continue
             if name in notes:
@@ -136,7 +149,7 @@ def read_notes(redis_commands, gyre_commands):
             else:
                 notes[name] = note
     for group, note in group_notes:
-        members = [name for name, entry in redis_commands.items() if belongs(group, entry)]
+        members = [name for name, entry in redis_commands.items() if is_in_group(group, entry)]
         members = [name for name in members if name not in gyre_commands and name not in notes]
         notes.update(dict.fromkeys(members, note))
         if not members:
@@ -156,8 +169,8 @@ def read_lines():
                 yield from ((section, name, note) for name in names.split())
 
 
-def belongs(group, entry):
-    """Whether `group` is the command's group or one of its flags."""
+def is_in_group(group, entry):
+    """Whether `group` is the group, or one of the flags, of the command that `entry` describes."""
     return group.encode() == entry[b"group"] or group in entry[b"flags"]
 
 
@@ -182,7 +195,9 @@ def render(redis_commands, gyre_commands, notes):
 
 
 def render_section(names, gyre_commands, notes):
-    """Returns the lines for one group: a sentence that lists the commands without notes, and a table of the others."""
+    """Returns the lines for one group: a sentence that lists the commands without notes, and a table of the
+    commands with notes.
+    """
     same = [name for name in names if name in gyre_commands and name not in notes]
     rows = {}
     for name in names:

@@ -1,9 +1,13 @@
 #!/usr/bin/env python3
 """Sends the same commands to Gyre and to real Redis, and compares the replies byte for byte.
 
-It runs every case in differential.txt, then every command with a wrong number of arguments, then rounds of random commands. Every
-third round repeatedly creates and deletes one key. A difference is shrunk to the fewest commands that reproduce it, and printed as a
-line for differential.txt. harness/allowed.py lists the accepted differences.
+The script runs every case in differential.txt, then every command with a wrong number of arguments, and then
+*rounds* of random commands. A round is a sequence of commands that starts on empty databases. Every third
+round repeatedly creates and deletes a single key.
+
+When the replies differ, the script shrinks the sequence to the fewest commands that reproduce the difference,
+and prints them as a line that can be added to differential.txt. harness/allowed.py lists the accepted
+differences.
 """
 
 import argparse
@@ -27,7 +31,7 @@ from harness.servers import GyreCluster, RedisReference  # noqa: E402
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 CASES = os.path.join(ROOT, "compat", "differential.txt")
 COMMANDS_PER_ROUND = 60
-# After each round, these commands read every key in each of `DATABASES`.
+# At the end of a round that `random_round` generates, these commands read every key in each of `DATABASES`.
 READS = [(b"TYPE",), (b"GET",), (b"OBJECT", b"ENCODING"), (b"PEXPIRETIME",), (b"HGETALL",), (b"SMEMBERS",)]
 DATABASES = [b"0", b"1", b"2"]
 
@@ -69,19 +73,25 @@ class ServerPair:
         self.is_newer_than_7_0 = b"redis_version:7.0" not in self.redis.pipeline([[b"INFO", b"server"]])[0]
 
     def difference(self, commands, protocol):
-        """Runs `commands` on empty databases. Returns the first difference as `(index, Redis's reply, Gyre's reply)`, or `None`."""
+        """Runs `commands` on empty databases. Returns the first difference as
+        `(index, Redis's reply, Gyre's reply)`, or `None`.
+        """
         commands = [[b"HELLO", protocol], [b"SELECT", b"0"], [b"FLUSHALL"], *commands]
         replies = zip(commands, send_commands(self.redis, commands), send_commands(self.gyre, commands), strict=True)
         for index, (sent, expected, got) in enumerate(replies):
+            # The first reply is the one to HELLO, which describes the server and therefore always differs.
             if index == 0 or expected == got or is_allowed(sent, expected, got):
                 continue
             if not (self.is_newer_than_7_0 and is_valkey_difference(sent, expected, got)):
+                # Do not count the three commands that were prepended above.
                 return index - 3, expected, got
         return None
 
 
 def send_commands(server, commands):
-    """Returns the replies to `commands`. They are pipelined, with a pause wherever a key must expire before the next command."""
+    """Sends `commands` to `server`, and returns the replies. The commands are pipelined, with a pause
+    wherever a key must expire before the next command.
+    """
     replies = []
     for end, args in enumerate(commands, 1):
         if args[: len(EXPIRE_AND_RUN)] == EXPIRE_AND_RUN:
@@ -105,7 +115,9 @@ def check_cases(pair):
 
 
 def check_arity(pair):
-    """Sends every command that both servers support with one argument too few and one too many. Returns the differences."""
+    """Sends every command that both servers support with one argument too few and one too many. Returns the
+    differences.
+    """
     names = re.findall(rb"^[a-z|-]+(?=\r$)", pair.gyre.pipeline([[b"COMMAND", b"LIST"]])[0], re.MULTILINE)
     rows = pair.redis.pipeline([[b"COMMAND", b"INFO", name] for name in names])
     differences = []
@@ -122,12 +134,18 @@ def check_arity(pair):
 
 
 def wrong_counts(arity, minimum):
-    """The argument counts, of at least `minimum`, that are just outside what a command of this arity accepts."""
+    """Returns the argument counts that are one too low or one too high for a command with this `arity`.
+
+    As in Redis, the counts include the command name, and a negative arity means "at least that many". Counts
+    below `minimum`, the number of words in the command name, are left out.
+    """
     return [count for count in (abs(arity) - 1, arity + 1) if count >= minimum and (arity > 0 or count < -arity)]
 
 
 def check_random(pair, options):
-    """Runs rounds of random commands. Returns one difference of each kind."""
+    """Runs rounds of random commands, and returns the differences. Of the differences that have the same
+    command name and a similar reply from Redis, only the first is returned.
+    """
     rng = random.Random(options.seed)
     differences, rounds = {}, 0
     while rounds < options.rounds and len(differences) < options.find:
@@ -161,7 +179,9 @@ def random_round(rng, pair):
 
 
 def shrink(pair, commands, protocol):
-    """Removes commands, from last to first, as long as the rest still reproduce a difference."""
+    """Returns a shorter list of commands on which the servers still differ. Tries to remove each command,
+    from last to first.
+    """
     index = len(commands)
     while index > 0:
         difference = pair.difference(commands, protocol)
@@ -188,7 +208,9 @@ def quote(argument):
 
 
 def parse(line):
-    """Parses a line of differential.txt. Commands are separated by `;`, and arguments are bare or double-quoted with escapes."""
+    """Parses a line of differential.txt. Commands are separated by `;`, and arguments are bare or
+    double-quoted with escapes.
+    """
     commands = [[]]
     for word in re.findall(r'"(?:[^"\\]|\\.)*"|\S+', line):
         if word == ";":

@@ -1,9 +1,12 @@
 #!/usr/bin/env python3
-"""Migrates all keys between real Redis and Gyre by every supported method, and checks that they are unchanged.
+"""Migrates data between real Redis and Gyre by every supported method, and checks that it is unchanged.
 
-The methods are: `gyre import` from a running server, an RDB file and an append-only file; `gyre export` to an RDB file that Redis
-loads; `DUMP` and `RESTORE` in both directions; and Redis's `MIGRATE`. The docstring of each method's function is its label in the
-output.
+The methods are `gyre import` (from a running server, from an RDB file and from an append-only file),
+`gyre export` to an RDB file that Redis then loads, `DUMP` and `RESTORE` in both directions, and Redis's
+`MIGRATE`.
+
+Each method is tested by one function, which returns a description of the first difference in the data, or an
+empty string. The function's docstring is printed as the label of its result.
 """
 
 import argparse
@@ -24,8 +27,11 @@ from harness.servers import GyreCluster, Process, responds_to_ping, free_ports  
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 TIMEOUT_SECONDS = 60
 SIZES = [1, 2, 10, 130, 600]
-"""Collection sizes on both sides of the limits of Redis's compact encodings (128 or 512 elements)."""
+"""The sizes of the test collections. Redis stores a collection in a compact encoding up to 128 or 512
+elements, so some sizes are below these limits and some are above.
+"""
 TTL_SLACK_MS = 20_000
+"""How much the expiry time of a key may differ between the two servers."""
 LIBRARY = "#!lua name=library\nredis.register_function('answer', function() return 42 end)"
 
 
@@ -188,7 +194,9 @@ READERS = {
 
 
 def compare(one, other):
-    """Describes the first difference between the data of two servers. Returns an empty string if there is none."""
+    """Describes the first difference between the data of two servers. Returns an empty string if there is
+    none.
+    """
     left_keys, right_keys = contents(one), contents(other)
     for name in sorted(left_keys.keys() | right_keys.keys()):
         left, right = left_keys.get(name), right_keys.get(name)
@@ -200,7 +208,7 @@ def compare(one, other):
 
 
 def run_gyre(binary, *arguments):
-    """Runs `gyre` with these arguments."""
+    """Runs the `gyre` binary with `arguments`. Raises `RespError` if it exits with a non-zero status."""
     command = [binary, *map(str, arguments)]
     result = subprocess.run(command, check=False, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
     if result.returncode:
@@ -228,7 +236,8 @@ def import_aof(binary, redis, node, port):
     wait_until("the initial AOF rewrite has finished", lambda: b"aof_rewrite_in_progress:0" in persistence_info(), TIMEOUT_SECONDS)
     client.call("RPUSH", "list:10", "behind")
     client.call("SET", "expires", "later", "PX", 30_000_000)
-    # This key has expired by the time of the import. Replaying the INCR must not recreate it.
+    # The key `short` will have expired by the time of the import. When the import replays the INCR, it must
+    # not recreate the key.
     client.call("SET", "short", 1, "PX", 400)
     client.call("INCR", "short")
     client.call("SELECT", 5)

@@ -1,13 +1,18 @@
 #!/usr/bin/env python3
-"""Sends every command of the server's table, with edge-case arguments, to a three-node cluster.
+"""Sends every command that Gyre supports, with edge-case arguments, to a three-node cluster.
 
-Commands are sent one at a time, pipelined, inside MULTI and from scripts; in RESP2 and RESP3; at all consistency levels. The run fails
-if a node panics or exits, a request is not answered, the keys can no longer be written in a transaction through every node, a node's
-resident memory exceeds a limit, or a command was never sent.
+Commands are sent in four *modes*: one at a time, pipelined, inside MULTI, and from scripts. The fuzzer uses
+RESP2 and RESP3, and all consistency levels. It fails if a node panics or exits, a request is not answered,
+the test keys can no longer be written in a transaction through every node, a node's resident memory exceeds a
+limit, or a command was never sent. Such a failure of the server is called a *finding*.
 
-A *pass* recreates the keys and sends each command in each mode. It then sends long sequences of related commands to single keys, to
-reach deeper states. Commands with the `admin` flag can lock clients out or take nodes out of the ring, so they go to a disposable
-cluster. All other commands share one cluster for the whole run, so that a leak accumulates.
+A run consists of *passes*. A pass recreates the test keys and sends each command in each mode. It then sends
+long sequences of related commands to single keys, to produce states that no single command can. Requests are
+grouped into *sessions*, each of which uses its own connection.
+
+Commands with the `admin` flag can lock clients out or take nodes out of the ring, so they go to a separate,
+disposable cluster. All other commands go to the same cluster for the whole run, so that a memory leak grows
+until it is detected.
 
 The seed determines all requests. It does not determine how concurrent connections interleave.
 """
@@ -38,20 +43,32 @@ COMMANDS_PER_SESSION = 8
 SEQUENCES_PER_PASS = 40
 COMMANDS_PER_SEQUENCE = 25
 ADMIN_PASS_EVERY = 8
+"""Admin commands are fuzzed after the first pass, and then once in this many passes."""
 ADMIN_BATCHES = 3
+"""How many batches of commands `Fuzzer.admin_pass` sends. Each batch contains every admin command."""
 SESSIONS_SHOWN = 2 * CONCURRENT_SESSIONS
+"""How many of the latest sessions are printed with a finding."""
 RSS_BYTES_MAX = 1 << 30
-"""Far more than the keys, the caches and `STRING_LIMIT` can account for."""
+"""The limit on a node's resident memory. It is far more than a node needs for the test keys, its caches and
+strings of up to `STRING_LIMIT`.
+"""
 STRING_LIMIT = "1mb"
-"""With the default of 512 MB, SETBIT could legitimately use gigabytes."""
+"""The maximum length of a string. With the default of 512 MB, SETBIT could legitimately use gigabytes of
+memory.
+"""
 NODE_FLAGS = ["--memory", "64mb", "--proto-max-bulk-len", STRING_LIMIT, "--http-port", "0", "--appendfsync", "no"]
 PINNED_SETTINGS = {"requirepass": "", "maxclients": 1_000, "proto-max-bulk-len": STRING_LIMIT}
-"""These are fuzzed as well, but reset by the next request."""
+"""Settings that must keep these values for the fuzzer to work. When a fuzzed `CONFIG SET` names one of them,
+the next request restores its value.
+"""
 PANIC_STATUS = 101
+"""The exit status of a Rust program that has panicked."""
 
 
 class Cluster(GyreCluster):
-    """A cluster under test. `is_disposable`: it gets admin commands, so it may reject clients, and its nodes may leave."""
+    """A cluster under test. If `is_disposable` is true, the cluster receives admin commands, so it is allowed
+    to reject clients and its nodes are allowed to leave.
+    """
 
     def __init__(self, binary, is_disposable):
         super().__init__(binary, extra_flags=NODE_FLAGS)
@@ -71,7 +88,9 @@ class Cluster(GyreCluster):
         super().stop()
 
     def _watch_memory(self):
-        """Kills a node that exceeds the limit, before it exhausts the machine."""
+        """Kills any node whose resident memory exceeds `RSS_BYTES_MAX`, before the machine runs out of
+        memory.
+        """
         while not self.is_stopped.wait(0.05):
             for process in self.processes:
                 try:
@@ -84,7 +103,7 @@ class Cluster(GyreCluster):
                     process.child.kill()
 
     def check_nodes(self):
-        """Raises `Finding` if a node has panicked, exited or grown too much."""
+        """Raises `Finding` if a node has panicked, exited or exceeded `RSS_BYTES_MAX`."""
         if self.rss_peak > RSS_BYTES_MAX:
             raise Finding(f"unbounded growth: a node's resident memory reached {self.rss_peak >> 20} MiB")
         for index, process in enumerate(self.processes):
@@ -93,14 +112,17 @@ class Cluster(GyreCluster):
                 text = log.read()
             self.log_offsets[index] += text.rfind(b"\n") + 1
             if (offset := text.find(b"panic")) >= 0:
-                raise Finding(f"node {index} panicked: {text[text.rfind(10, 0, offset) + 1 : offset + 600].decode(errors='replace')}")
+                line_start = text.rfind(b"\n", 0, offset) + 1
+                raise Finding(f"node {index} panicked: {text[line_start : offset + 600].decode(errors='replace')}")
         for index, process in enumerate(self.processes):
             status = process.child.poll()
             if status is not None and (not self.is_disposable or status < 0 or status == PANIC_STATUS):
                 raise Finding(f"node {index} exited with status {status}:\n{process.log_tail()}")
 
     def check_writable(self):
-        """Writes all keys in one transaction through every node."""
+        """Writes all test keys in one transaction through every node. Raises `Finding` if the transaction
+        keeps failing, unless the cluster is disposable.
+        """
         transaction = [["MULTI"], *(["SET", key, 1] for key in values.ALL_KEYS + values.UNUSUAL_KEYS), ["EXEC"]]
         for address in self.addresses:
             deadline = time.monotonic() + HANG_SECONDS
@@ -112,7 +134,8 @@ class Cluster(GyreCluster):
                 time.sleep(0.1)
 
     def _stuck_keys(self, address):
-        """Lists the keys that even a single-key transaction cannot write, with the state of their replicas."""
+        """Lists the keys that even a single-key transaction cannot write, with the state of their replicas.
+        """
         text = ""
         for key in values.ALL_KEYS + values.UNUSUAL_KEYS:
             if not send_commands(address, [["MULTI"], ["SET", key, 1], ["EXEC"]])[-1].startswith(b"*"):
@@ -120,20 +143,23 @@ class Cluster(GyreCluster):
         return text
 
     def accepts_clients(self):
-        """Whether a new client of each node may still run commands."""
+        """Whether every node still lets a new client run commands."""
         try:
             return all(send_commands(address, [["CONFIG", "GET", "port"]])[0].startswith(b"*") for address in self.addresses)
         except ConnectionError:
             return False
 
     def populate(self):
-        """Recreates the keys, scripts and users that commands refer to; returns the `Samples`."""
+        """Recreates the keys, scripts and users that the fuzzed commands refer to. Returns `Samples`: valid
+        arguments that only the running cluster can supply.
+        """
         commands = [["FLUSHALL"], ["FUNCTION", "LOAD", "REPLACE", values.LIBRARY]]
         commands += [["SCRIPT", "LOAD", script] for script in values.SCRIPTS]
         commands += [["ACL", "SETUSER", "alice", "reset", "on", ">pw", "~[a-z]*", "&[a-z]*", "+@all"]]
         commands += [args for key in values.ALL_KEYS for args in values.setup_commands(key)]
         send_commands(self.addresses[0], commands)
-        # Notifications take writes off their fast path, so only one node has them.
+        # With keyspace notifications, writes take a slower code path. Enable them on only one node, so that
+        # both paths are tested.
         send_commands(self.addresses[1], [["CONFIG", "SET", "notify-keyspace-events", "AKE"]])
         send_commands(self.addresses[2], [["CONFIG", "SET", "slowlog-log-slower-than", 0, "latency-monitor-threshold", 1]])
         small = [key for key in values.ALL_KEYS if not key.startswith(("large", "long", "dense", "expired"))]
@@ -168,14 +194,18 @@ class Fuzzer:
         self.recent, self.unfinished = collections.deque(maxlen=SESSIONS_SHOWN), []
 
     def data_pass(self, rng):
-        """Sends each command without the `admin` flag in each mode."""
+        """Runs one pass: sends each command that lacks the `admin` flag in each mode, and then the sequences
+        of related commands.
+        """
         generator = Generator(rng, self.cluster.populate())
         self._run(self.cluster, self._sessions(generator, self.cluster, self.data_specs))
-        self._run(self.cluster, (self._sequence(generator) for _ in range(SEQUENCES_PER_PASS)))
+        self._run(self.cluster, (self._sequence_session(generator) for _ in range(SEQUENCES_PER_PASS)))
         self.cluster.check_writable()
 
     def admin_pass(self, rng):
-        """Changes every setting and sends each admin command, between other commands. Replaces a cluster that locks clients out."""
+        """Changes every setting of a disposable cluster, and sends it each admin command, mixed with other
+        commands. Starts a new cluster whenever the current one has locked clients out.
+        """
         admin_specs = [spec for spec in self.specs if "admin" in spec.flags]
         mixed = [admin_specs + rng.sample(self.data_specs, len(admin_specs)) for _ in range(ADMIN_BATCHES)]
         # `None` stands for the sessions that change all settings.
@@ -186,7 +216,7 @@ class Fuzzer:
                 try:
                     while batches and cluster.accepts_clients():
                         specs = batches.pop(0)
-                        self._run(cluster, self._sessions(generator, cluster, specs) if specs else self._settings(generator, cluster))
+                        self._run(cluster, self._sessions(generator, cluster, specs) if specs else self._settings_sessions(generator, cluster))
                     if cluster.accepts_clients():
                         cluster.check_writable()
                 finally:
@@ -198,17 +228,19 @@ class Fuzzer:
             session.join()
         self._collect(self.cluster)
 
-    def _settings(self, generator, cluster):
-        """Sessions that try several values for every setting. The last value that a node accepts remains in effect."""
+    def _settings_sessions(self, generator, cluster):
+        """Yields sessions that try several values for every setting. The last value that a node accepts
+        remains in effect.
+        """
         for address in cluster.addresses:
             requests = []
             for name in generator.samples.settings:
                 for value in generator.rng.sample(values.SETTING_VALUES, 5):
-                    requests += self._pinned("config|set", ["CONFIG", "SET", name, value])
+                    requests += self._with_pinned_settings("config|set", ["CONFIG", "SET", name, value])
             yield Session(address, requests, "pipelined", may_close=True)
 
     def _sessions(self, generator, cluster, specs):
-        """Sessions that together send each of `specs` once in each mode."""
+        """Yields sessions that together send each command of `specs` in each mode."""
         rng, plans = generator.rng, []
         for mode in MODES:
             shuffled = rng.sample(specs, len(specs))
@@ -218,14 +250,17 @@ class Fuzzer:
         rng.shuffle(plans)
         plans += [(mode, [spec for spec in specs if spec.name.startswith("flush")]) for mode in MODES]
         for mode, batch in plans:
-            # Send half of the commands twice, so that a command also runs on its own result.
+            # Send half of the commands twice, so that a command also runs on the state that it has just
+            # produced.
             session = self._session(generator, cluster, mode, [spec for spec in batch for _ in range(rng.choice([1, 2]))])
             yield session
             if rng.random() < 0.05:
                 yield Session(session.address, session.requests, "abandoned", may_close=True)
 
-    def _sequence(self, generator):
-        """A session that recreates a key, sometimes from a corrupt payload, and then sends it many commands of one group."""
+    def _sequence_session(self, generator):
+        """Returns a session that recreates a key, sometimes by restoring a corrupt `DUMP` payload. The
+        session then sends many commands of one command group, such as `list` or `stream`, to that key.
+        """
         rng = generator.rng
         group = rng.choice([spec.group for spec in self.data_specs if values.keys_for(rng, spec.group)])
         key = rng.choice(list(values.keys_for(rng, group)))
@@ -239,32 +274,40 @@ class Fuzzer:
         return self._session(generator, self.cluster, rng.choice(MODES), rng.choices(specs, k=COMMANDS_PER_SEQUENCE), setup)
 
     def _session(self, generator, cluster, mode, specs, setup=()):
-        """A session that sends the commands in `setup`, and then one command for each of `specs` in `mode`."""
+        """Returns a session that sends the commands in `setup`, and then one command for each of `specs` in
+        `mode`.
+        """
         rng, requests = generator.rng, []
         for spec in specs:
             self.sent[spec.name, mode] += 1
-            requests += self._wrapped(generator, spec, mode)
+            requests += self._requests_for(generator, spec, mode)
         if mode == "multi":
             requests = in_transactions(generator, requests)
         requests = [*(("", args) for args in setup), *prelude(generator), *requests]
         style = mode if mode in ("plain", "pipelined") else rng.choice(["plain", "pipelined"])
         return Session(rng.choice(cluster.addresses), requests, style, cluster.is_disposable)
 
-    def _wrapped(self, generator, spec, mode):
-        """The requests that send one command of `spec` in `mode`."""
+    def _requests_for(self, generator, spec, mode):
+        """Generates one command from `spec`, and returns the requests that send it in `mode`."""
         rng, args = generator.rng, generator.command(spec)
         if mode != "script":
-            return self._pinned(spec.name, args)
+            return self._with_pinned_settings(spec.name, args)
         keys = [generator.key(spec.group) for _ in range(rng.randrange(3))]
         call = rng.choice([["FCALL", "run"], ["EVAL_RO", values.WRAPPERS[0]], *(["EVAL", script] for script in values.WRAPPERS)])
         return [(f"{spec.name} in a script", [*call, len(keys), *keys, *args])]
 
     @staticmethod
-    def _pinned(name, args):
+    def _with_pinned_settings(name, args):
+        """Returns the request `(name, args)`, followed by requests that restore any of `PINNED_SETTINGS` that
+        it may change.
+        """
         pins = [setting for setting in PINNED_SETTINGS.items() if name == "config|set" and setting[0] in args]
         return [(name, args), *(("", ["CONFIG", "SET", *setting]) for setting in pins)]
 
     def _run(self, cluster, sessions):
+        """Starts `sessions`, at most `CONCURRENT_SESSIONS` at a time, and waits until each has ended or is in
+        a command that cannot be unblocked.
+        """
         running = collections.deque()
         for session in sessions:
             if len(running) == CONCURRENT_SESSIONS:
@@ -292,7 +335,9 @@ class Fuzzer:
 
 
 def prelude(generator):
-    """Requests that put a new connection into a random state."""
+    """Returns requests that put a new connection into a random state: its protocol, consistency level, user
+    and client tracking.
+    """
     rng = generator.rng
     level = [*rng.choice([[], ["READ"], ["WRITE"]]), rng.choice(["ONE", "QUORUM", "ALL"]), rng.choice(["SLOPPY", "STRICT"])]
     tracking = rng.choice([[], ["BCAST"], ["OPTIN"], ["OPTOUT", "NOLOOP"]])
@@ -306,7 +351,9 @@ def prelude(generator):
 
 
 def in_transactions(generator, requests):
-    """Wraps `requests` in transactions. These are short, because one command with a wrong arity aborts its whole transaction."""
+    """Wraps `requests` in transactions. The transactions are short, because one command with a wrong number
+    of arguments aborts its whole transaction.
+    """
     rng, wrapped, rest = generator.rng, [], list(requests)
     while rest:
         count = rng.randint(1, 4)
@@ -324,7 +371,7 @@ def parse_arguments():
     parser.add_argument("--seed", default="1", help="any string, or `new` for a random seed (default: %(default)s)")
     length = parser.add_mutually_exclusive_group()
     length.add_argument("--passes", type=int, default=8, help="run this many passes (default: %(default)s)")
-    length.add_argument("--seconds", type=float, help="start passes for this long")
+    length.add_argument("--seconds", type=float, help="keep starting new passes for this many seconds")
     parser.add_argument("--first-pass", type=int, default=0, help="skip earlier passes, to reproduce a finding sooner")
     return parser.parse_args()
 
@@ -357,7 +404,7 @@ def main():
 
 
 def report(fuzzer, passes, seconds):
-    """Prints the coverage; returns the exit status."""
+    """Prints which commands were never sent or never succeeded, and a summary. Returns the exit status."""
     names = [spec.name for spec in fuzzer.specs]
     unsent = [f"{name} ({mode})" for name in names for mode in MODES if not fuzzer.sent[name, mode]]
     # Ignore container commands such as CONFIG, which always fail without a subcommand.

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Attacks every port of a node with unauthenticated connections that are numerous, idle or slow, or that never read.
+"""Attacks every port of a node with unauthenticated connections.
 
-Checks that these connections use few resources, and that an authenticated client is still served.
+The attackers open many connections, stay idle, send slowly, or never read their replies. The tests check that
+such connections use few of the node's resources, and that an authenticated client is still served.
 """
 
 import argparse
@@ -24,7 +25,8 @@ from harness.servers import READY_SECONDS, GyreCluster, free_ports  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 TLS_PREFIX = bytes([22, 3, 1, 60, 0, 1])
-# For each port, the valid start of a long request.
+"""The start of a TLS handshake record that announces 15 KiB of data."""
+# For each port, the first bytes of a long, valid request. After receiving them, the node waits for the rest.
 REQUEST_PREFIXES = {
     "client": b"*2\r\n$4\r\nAUTH\r\n$9999\r\n",
     "tls": TLS_PREFIX,
@@ -50,9 +52,9 @@ def main():
     tests += [idle_and_slow_connections_time_out] if options.long else []
     with tempfile.TemporaryDirectory() as directory:
         trusted, (tls, http, https) = CertificateAuthority(directory, "own"), free_ports(3)
-        flood_size, clients = (10_000, 10_000) if options.long else (450, 200)
+        flood_size, maxclients = (10_000, 10_000) if options.long else (450, 200)
         flags = ["--tls-port", tls, "--http-port", http, "--tls-http-port", https, "--tls-ca-cert-file", trusted.ca]
-        flags += ["--workers", 1, "--maxclients", clients, *trusted.flags()]
+        flags += ["--workers", 1, "--maxclients", maxclients, *trusted.flags()]
         with GyreCluster(options.binary, 1, map(str, flags)) as cluster:
             node = Node(cluster, {"tls": tls, "http": http, "https": https}, trusted, flood_size)
             for test in (test for test in tests if options.only in test.__name__):
@@ -86,7 +88,9 @@ class Node:
         return int((self.proc_dir / "status").read_text().split(f"{name}:")[1].split()[0])
 
     def connect(self, port, authority=None):
-        """Opens an attacker's connection. With `authority`, performs a TLS handshake with that CA's certificate."""
+        """Opens an attacker's connection to the port with the name `port`. If `authority` is given, performs
+        a TLS handshake and presents the certificate that this CA has signed.
+        """
         attacker = socket.create_connection(("127.0.0.1", self.ports[port]), READY_SECONDS)
         self.attackers.append(authority.context().wrap_socket(attacker) if authority else attacker)
         return self.attackers[-1]
@@ -105,7 +109,9 @@ class Node:
 
 
 def metrics_requests_use_few_threads(node):
-    """Metrics need no password, and are rendered by the thread pool that also reads from and syncs the disk."""
+    """Concurrent requests for `/metrics` must occupy only a few threads. Anyone can send them without a
+    password, and the thread pool that renders the metrics is also needed for disk reads and syncs.
+    """
     before = node.status("Threads")
     for attacker in [node.connect("http") for _ in range(40)]:
         attacker.sendall(METRICS_REQUEST)
@@ -115,17 +121,19 @@ def metrics_requests_use_few_threads(node):
 
 
 def connections_are_limited_per_port(node):
-    """Each port may use only its share of the file descriptors, because the store needs the rest."""
+    """The node limits the number of connections on each port, so that enough file descriptors remain for its
+    storage engine.
+    """
     clients = int(node.client.call("CONFIG", "GET", "maxclients")[1])
-    for port, share in {"client": clients, "tls": clients, "http": clients // 4, "https": clients // 4, "peer": 128}.items():
+    for port, connections_max in {"client": clients, "tls": clients, "http": clients // 4, "https": clients // 4, "peer": 128}.items():
         for number in range(node.flood_size):
             node.connect(port)
             if number % 25 == 0:
                 node.assert_serving()
         open_count = node.socket_count() - node.baseline_sockets
         print(f"  {node.flood_size} connections to the {port} port: {open_count} remain open, RSS {node.status('VmRSS') >> 10} MiB")
-        # A client is counted only once its worker has received it, so allow some excess.
-        assert open_count <= share + 100, port
+        # The node may still be rejecting and closing connections, so allow some more sockets than the limit.
+        assert open_count <= connections_max + 100, port
         node.disconnect_attackers()
 
 
@@ -143,7 +151,7 @@ def a_client_that_never_reads_is_disconnected(node):
 
 
 def an_oversized_http_header_is_rejected(node):
-    """The node rejects the request before it has buffered much of it."""
+    """The node rejects a request with an oversized header, instead of buffering the whole header."""
     attacker = node.connect("http")
     with contextlib.suppress(ConnectionError):
         attacker.sendall(REQUEST_PREFIXES["http"] + b"a" * 300_000 + b"\r\n\r\n")
@@ -151,7 +159,7 @@ def an_oversized_http_header_is_rejected(node):
 
 
 def a_half_closed_connection_is_released(node):
-    """The client shuts down its sending side in the middle of a request."""
+    """The node closes a connection whose client has shut down its sending side in the middle of a request."""
     for port, prefix in REQUEST_PREFIXES.items():
         attacker = node.connect(port)
         attacker.sendall(prefix)
@@ -162,7 +170,9 @@ def a_half_closed_connection_is_released(node):
 
 
 def an_untrusted_certificate_is_rejected(node):
-    """The certificate is rejected even though its CA has the same name as the trusted one."""
+    """The node rejects a client certificate from an untrusted CA, even if that CA has the same name as the
+    trusted CA.
+    """
     untrusted = CertificateAuthority(node.directory, "own")
     for port, request in (("tls", b"PING\r\n"), ("https", METRICS_REQUEST)):
         for authority in (node.authority, untrusted):
@@ -175,9 +185,10 @@ def an_untrusted_certificate_is_rejected(node):
 
 
 def idle_and_slow_connections_time_out(node):
-    """On each port, one client sends nothing, like a peer that has vanished, and another sends one byte per second.
+    """The node eventually closes connections that are idle or too slow.
 
-    An additional HTTP client never reads its responses.
+    On each port, one attacker sends nothing, as if its machine had crashed, and another sends one byte per
+    second. An additional attacker sends HTTP requests and never reads the responses.
     """
     slow = []
     for port, prefix in REQUEST_PREFIXES.items():

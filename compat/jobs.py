@@ -1,8 +1,13 @@
 #!/usr/bin/env python3
-"""Tests real frameworks on three Gyre nodes: each job must run exactly once, or at least once if nodes are killed.
+"""Tests job queues and other frameworks that use Redis against three Gyre nodes.
 
-Each framework has one worker and one sender per node. They record what they do as *marks*: lines in a file, independent of the store
-under test. `--reference` runs the same test against one real redis-server, to validate the test itself.
+Each job must run exactly once. If nodes are killed (`--kill`), a job may run more than once, and
+harness/frameworks.py lists the losses that are tolerated for each framework.
+
+For each node, the test starts one sender process, which submits jobs, and usually one worker process, which
+runs them. These processes record what they do as *marks*: lines in a shared file, which does not depend on
+the servers under test. `--reference` runs the same test against one real redis-server, to validate the test
+itself.
 """
 
 import argparse
@@ -26,13 +31,15 @@ ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 READY_SECONDS = 60
 LOG_LINES = 8
 RUN_SECONDS, JOBS_PER_SECOND = 120, 10
-"""A run may take `RUN_SECONDS`, plus the time that its jobs take at this rate."""
+"""The time limit for one framework allows `RUN_SECONDS`, plus the time that its jobs would take at a rate of
+`JOBS_PER_SECOND`.
+"""
 SETTLE_SECONDS = 1.0
-"""How long to wait for duplicates after the last job has run."""
+"""How long to keep waiting after the last job has run, in case a job runs a second time."""
 KILLS, KILL_INTERVAL_SECONDS, DOWN_SECONDS = 3, 8.0, 2.0
 RESTART_IDLE_SECONDS = 10.0
-"""If no job runs for this long after the kills, all workers are restarted. Dramatiq's workers otherwise hold on to messages that they
-failed to reschedule.
+"""If no job runs for this long after the servers were killed, all workers are restarted once. Without the
+restart, a Dramatiq worker would never release the messages that it failed to reschedule during the outage.
 """
 
 
@@ -78,7 +85,7 @@ class FrameworkTest:
         self.framework, self.servers, self.options = framework, servers, options
         self.kills = KILLS if options.kill else 0
         self.expected = framework.expected(options.jobs)
-        self.workers, self.senders, self.is_restarted = {}, {}, False
+        self.workers, self.senders, self.has_restarted_workers = {}, {}, False
 
     def run(self):
         """Runs the test. Returns a description of the failure, or an empty string if it passed."""
@@ -97,6 +104,7 @@ class FrameworkTest:
 
     def settings(self):
         """The environment variables that all senders and workers receive; see frameworks/job.py."""
+        # If servers are killed, slow the senders down so that they keep sending until the last kill.
         pause = KILLS * KILL_INTERVAL_SECONDS * frameworks.PROCESSES / self.options.jobs if self.kills else 0
         settings = {"MARKS": self.marks.path, "COUNT": self.options.jobs, "PAUSE_S": pause}
         settings["PROCESSES"] = frameworks.PROCESSES
@@ -136,9 +144,10 @@ class FrameworkTest:
             self.supervise(None, KILL_INTERVAL_SECONDS / 2 - DOWN_SECONDS)
 
     def supervise(self, condition, limit_s, message=""):
-        """Supervises the processes until `condition()` is true, and raises `TimeoutError(message)` after `limit_s` seconds.
+        """Reads new marks and checks the processes repeatedly, until `condition()` is true. Raises
+        `TimeoutError(message)` if that takes longer than `limit_s` seconds.
 
-        If `condition` is `None`, supervises them for `limit_s` seconds.
+        If `condition` is `None`, continues for `limit_s` seconds and then returns normally.
         """
         deadline = time.monotonic() + limit_s
         while not (condition and condition()):
@@ -151,7 +160,9 @@ class FrameworkTest:
             self.check_processes()
 
     def check_processes(self):
-        """Restarts workers that have exited, if the test kills servers. Any other worker exit, or a failed sender, fails the test."""
+        """Handles the processes that have exited. A worker that has exited is restarted if the test kills
+        servers, and otherwise fails the test. A sender that has exited with an error always fails the test.
+        """
         for number, worker in self.workers.items():
             if not worker.running():
                 if not self.kills:
@@ -163,14 +174,16 @@ class FrameworkTest:
                 raise RuntimeError(f"sender {number} has failed")
 
     def is_done(self):
-        """Whether all jobs have been sent, and have either run or stopped making progress."""
+        """Whether all jobs have been sent, and either all of them have run or no job has run for too long.
+        Also stops the workers after `RESTART_IDLE_SECONDS`, so that `check_processes` restarts them.
+        """
         if any(sender.running() for sender in self.senders.values()):
             return False
         idle_s = self.marks.idle_s()
         if not self.workers or self.marks.has_all(self.expected) or idle_s > self.framework.idle_timeout_s:
             return True
-        if self.kills and idle_s > RESTART_IDLE_SECONDS and not self.is_restarted:
-            self.is_restarted = True
+        if self.kills and idle_s > RESTART_IDLE_SECONDS and not self.has_restarted_workers:
+            self.has_restarted_workers = True
             for worker in self.workers.values():
                 worker.stop()
         return False

@@ -1,5 +1,9 @@
 #!/usr/bin/env python3
-"""Tests the monitoring tools on a cluster under load: the web page in Chromium, `gyre top`, and contrib/ with Prometheus."""
+"""Tests Gyre's monitoring tools on a cluster under load.
+
+The tools are the web page that each node serves (tested in Chromium), `gyre top`, and the Prometheus alerts
+and Grafana dashboard in contrib/.
+"""
 
 import argparse
 import contextlib
@@ -22,6 +26,7 @@ from harness.resp import Resp, RespError, wait_until  # noqa: E402
 from harness.servers import GyreCluster, Process, free_ports  # noqa: E402
 from harness.terminal import Terminal  # noqa: E402
 
+# Restart this script in the virtual environment in which Playwright is installed.
 PYTHON = packages.python("browser")
 if sys.executable != PYTHON:
     os.execv(PYTHON, [PYTHON, *sys.argv])
@@ -32,10 +37,13 @@ ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 CONTRIB = os.path.join(ROOT, "contrib")
 WAIT_SECONDS = 90
 MARKUP = "<img src=x onerror=alert(1)>"
+"""A key that looks like HTML. The web page must show it as text."""
 
 
 class MonitoredCluster(GyreCluster):
-    """A cluster in which each node has an HTTP port. Streaming is throttled, so that a join lasts long enough to observe."""
+    """A cluster in which each node has an HTTP port. The streaming of data to a new node is throttled, so
+    that the web page has time to show that the node is joining.
+    """
 
     def __init__(self, binary):
         super().__init__(binary)
@@ -85,7 +93,9 @@ def generate_load(address):
 
 
 def check_contrib(cluster):
-    """promtool accepts the alerts and metrics, and a real Prometheus has data for every panel of the Grafana dashboard."""
+    """Checks that promtool accepts the alert rules and a node's metrics, and that a real Prometheus server
+    has data for every panel of the Grafana dashboard.
+    """
     subprocess.run(["promtool", "check", "rules", "alerts.yml"], cwd=CONTRIB, check=True)
     subprocess.run(["promtool", "test", "rules", "alerts.test.yml"], cwd=CONTRIB, check=True)
     with urlopen(f"http://{cluster.http[1]}/metrics", timeout=WAIT_SECONDS) as metrics:
@@ -113,7 +123,7 @@ def check_contrib(cluster):
 
 
 def check_top(cluster):
-    """`gyre top` shows all nodes and a hot key, and exits on `q`."""
+    """Checks that `gyre top` shows all nodes and a frequently accessed key, and exits when `q` is pressed."""
     with Terminal([cluster.binary, "top", "--port", str(cluster.ports[0])]) as terminal:
         for text in [*sorted(cluster.addresses), "session:1"]:
             terminal.read_until(text)
@@ -122,7 +132,9 @@ def check_top(cluster):
 
 
 def check_page(cluster, browser, screenshots):
-    """The web page updates live, escapes HTML in keys, makes no requests to other hosts, and fits a phone screen."""
+    """Checks that the web page updates live, escapes HTML in keys, makes no requests to other hosts, and fits
+    a phone screen.
+    """
     page, base_url = browser.new_page(viewport={"width": 1140, "height": 900}), f"http://{cluster.http[0]}/"
     requested_urls, errors = [], []
     page.on("request", lambda request: requested_urls.append(request.url))
@@ -164,7 +176,9 @@ def check_page(cluster, browser, screenshots):
 
 
 def check_login(cluster, browser):
-    """The browser is prompted to authenticate, and shows no data if the password is wrong."""
+    """Checks that the web page requires a login once a password is set, and shows no data if the browser
+    sends a wrong password.
+    """
     cluster.call(1, "CONFIG", "SET", "requirepass", "secret")
     for password, text in [("incorrect", "wrong user name or password"), ("correct", cluster.addresses[1])]:
         page = browser.new_page(http_credentials={"username": "watcher", "password": password})

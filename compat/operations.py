@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Runs the indented code blocks of the pages in docs/operations/, in the book's order, against a three-node cluster.
+"""Tests the operations guide by running the commands in it against a three-node cluster.
 
-The ports in the examples are replaced by free ones. Exits non-zero at the first block that fails, or after which a previously written
-key is missing.
+The script runs the indented code blocks of the pages in docs/operations/, in the order in which
+docs/SUMMARY.md lists the pages. It replaces the ports in the examples with free ones. It exits with a
+non-zero status as soon as a block fails, or a key that was written at the start is missing after a block.
 """
 
 import argparse
@@ -36,7 +37,9 @@ def read_page(path):
 
 
 def blocks():
-    """Returns the text of each indented code block. The order matters: each example continues from the previous one."""
+    """Returns the text of each indented code block. The order matters: each example continues from the
+    previous one.
+    """
     paths = re.findall(r"\]\((operations/[^)]+)\)", read_page("SUMMARY.md"))
     found = [block for path in paths for block in re.findall(r"(?:^    .+\n)+", read_page(path), re.MULTILINE)]
     if not found:
@@ -87,19 +90,24 @@ class CheckFailed(Exception):
 
 
 def remap_ports(text, base):
-    """Rewrites the ports in `text` so that they start at `base`."""
+    """Shifts the ports in `text`, so that `FIRST_PORT` becomes `base`. Each peer port remains 10,000 higher
+    than its client port.
+    """
     for port in range(FIRST_PORT, FIRST_PORT + PORT_COUNT):
         for offset in (0, 10_000):
             text = re.sub(rf"\b{port + offset}\b", f"@{base + port - FIRST_PORT + offset}", text)
     text = text.replace("@", "")
-    # A command without `--port` uses the default port, which is the first one.
+    # A `gyre` command without `--port` would connect to the default port, `FIRST_PORT`, so add the flag.
     return re.sub(r"^    (gyre (?!server)(?:(?!--port).)*)$", rf"    \1 --port {base}", text, flags=re.MULTILINE)
 
 
 def run_block(text, directory, environment, log):
-    """Runs one block in a new shell, and returns that process so that its background jobs can be killed later."""
+    """Runs one block in a new shell, and returns that process so that its background jobs can be killed
+    later.
+    """
     print(text, end="", flush=True)
-    # Pass the block on standard input: the documented commands find processes by their command lines, and must not match this shell.
+    # Pass the block on standard input rather than as an argument. Some blocks find a node's process by
+    # searching the command lines of all processes, and would otherwise find this shell too.
     shell = subprocess.Popen(
         ["bash", "-e", "-s"],
         cwd=directory,

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Tests that cluster clients keep reading their own writes while one node joins and another is decommissioned.
+"""Tests that cluster clients can read their own writes while one node joins and another is decommissioned.
 
-The decommissioned node is the one to which every client first connected. Exits non-zero if a client fails, or if a ring transition
-does not complete.
+The decommissioned node is the one to which every client first connected. The script exits with a non-zero
+status if a client fails, or if a ring transition does not complete.
 """
 
 import argparse
@@ -21,9 +21,12 @@ from harness.servers import GyreCluster  # noqa: E402
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 CASE = "rebalancing"
 RUNNERS = {"venv": "redis_py.py", "node": None}
-"""The runners that implement the case, by runtime. `None` means all runners of that runtime."""
+"""A runner is a program that runs test cases with one client library (see harness/matrix.py). This dict maps
+a runtime to its runner that implements `CASE`. `None` means that all runners of the runtime implement it.
+"""
 TRANSITION_SECONDS = 60.0
 STABLE_SECONDS = 2.0
+"""How long the clients run on an unchanged ring, before the first transition and after the last."""
 
 
 def main():

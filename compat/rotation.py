@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Rotates the cluster secret, the password and the CA of a running cluster, as docs/security.md describes.
 
-Also tests that nodes can authenticate each other by certificates alone.
+Also tests that nodes without a cluster secret can authenticate each other by their TLS certificates.
 """
 
 import argparse
@@ -38,7 +38,9 @@ def main():
 
 
 def cluster_secret_rotation(binary, directory):
-    """The nodes reconnect after each rolling restart, and the old secret is rejected at the end."""
+    """Replaces the cluster secret in three rolling restarts. The nodes must reconnect after each restart, and
+    must finally reject a node that has only the old secret.
+    """
     with GyreCluster(binary, 2, [*FLAGS, "--cluster-secret", "old"]) as cluster:
         for secret, *secondary in (["old", "--cluster-secret-secondary", "new"], ["new", "--cluster-secret-secondary", "old"], ["new"]):
             cluster.extra_flags = [*FLAGS, "--cluster-secret", secret, *secondary]
@@ -78,7 +80,9 @@ def password_rotation(binary, _):
 
 
 def ca_rotation(binary, directory):
-    """Node 0 reloads its certificates without a restart. Node 1 is restarted to force new peer connections."""
+    """Replaces the CA and the certificates of two nodes. Node 0 must reload its certificates without a
+    restart. Node 1 is restarted, so that the nodes have to open new connections with the new certificates.
+    """
     old, new = CertificateAuthority(directory, "old"), CertificateAuthority(directory, "new")
     trusted = Path(directory, "trusted")
     trusted.write_text(Path(old.ca).read_text())
@@ -98,7 +102,9 @@ def ca_rotation(binary, directory):
 
 
 def peer_port_rejects_client_certificates(binary, directory):
-    """The nodes have their own CA and no cluster secret."""
+    """If nodes and clients have separate CAs, the peer port accepts only certificates from the nodes' CA.
+    There is no cluster secret, so the certificate is a peer's only proof of identity.
+    """
     nodes, clients = CertificateAuthority(directory, "nodes"), CertificateAuthority(directory, "clients")
     flags = ["--tls-cluster", "yes", "--tls-cluster-ca-cert-file", nodes.ca, "--tls-ca-cert-file", clients.ca]
     with GyreCluster(binary, 2, FLAGS + flags + nodes.flags()) as cluster:
@@ -128,8 +134,13 @@ def replies_ok(address, *command):
 
 
 def accepts_peer(port, authority):
-    """Whether the peer port replies to a HELLO from a connection that presents the certificate of `authority`."""
-    # Protocol versions 1 to 1 and an empty cluster name, followed by arbitrary IDs, age, worker and nonce.
+    """Whether the peer port `port` accepts the certificate that `authority` has signed.
+
+    Connects with that certificate, sends HELLO (the first message of the handshake between two nodes), and
+    checks that the node replies.
+    """
+    # The body of HELLO: the lowest and highest supported protocol version (both 1), and the length of the
+    # cluster name (0). Arbitrary bytes fill the remaining fields, such as the sender's IDs and the nonce.
     hello = struct.pack("<HHH", 1, 1, 0) + b"\1" * 90
     try:
         with authority.context().wrap_socket(socket.create_connection(("127.0.0.1", port), READY_SECONDS)) as link:

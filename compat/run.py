@@ -1,8 +1,11 @@
 #!/usr/bin/env python3
-"""Runs existing Redis clients against a three-node Gyre cluster, and prints a table of results by client and case.
+"""Tests existing Redis clients against a three-node Gyre cluster, and prints a table of the results.
 
-Each client has a *runner*, a program that runs the cases listed in README.md. The runner is started once per node, and connects to
-that node, the *entry node*. Without `--hosts`, this script starts and stops its own cluster. `--reference` runs the same tests against
+Each client has a *runner*: a program that uses the client to run the test cases listed in compat/README.md.
+The runner is started three times, and connects to a different node each time. That node is called the *entry
+node*.
+
+Without `--hosts`, this script starts and stops its own cluster. `--reference` runs the same cases against
 real Redis, to validate the runners.
 """
 
@@ -24,6 +27,7 @@ from harness.servers import GyreCluster, RedisReference  # noqa: E402
 
 RUNNER_SECONDS = 120
 BULK_SIZE, BULK_SIZE_QUICK = 10_000, 1_000
+"""The number of keys or commands in cases such as `scan` and `pipeline`, without and with `--quick`."""
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 
 
@@ -57,7 +61,7 @@ def parse_arguments():
     parser.add_argument("--reference", action="store_true", help="test real Redis instead of Gyre")
     parser.add_argument("--client", action="append", help="run only clients whose name has this prefix; repeatable")
     parser.add_argument("--case", action="append", help="run only this case; repeatable")
-    parser.add_argument("--entries", type=int, default=3, help="number of entry nodes per client")
+    parser.add_argument("--entries", type=int, default=3, help="run each client this many times, each time through a different node")
     parser.add_argument("--quick", action="store_true", help="use fewer keys, and skip the 64 MiB value")
     parser.add_argument("--json", metavar="FILE", help="also write the results to this file")
     return parser.parse_args()
@@ -70,7 +74,9 @@ def is_client_selected(filters, name):
 
 @contextlib.contextmanager
 def servers(options):
-    """Starts the servers if necessary. Yields the addresses for standalone clients, and those for cluster clients."""
+    """Starts the servers if necessary. Yields two lists of addresses: one for standalone clients, and one for
+    cluster clients.
+    """
     if options.hosts:
         nodes = options.hosts.split(",")
         yield nodes, nodes
@@ -97,7 +103,8 @@ def run_matrix(options, clients, standalone, cluster):
             results += [make_result(client, case, "-", False, f"not installed: {error}") for case in cases]
             continue
         for entry in range(min(options.entries, len(cluster))):
-            number = (client_index + entry) % len(cluster)  # rotate, so that `--entries 1` still uses every node
+            # Each client starts at a different node, so that every node is used even with `--entries 1`.
+            number = (client_index + entry) % len(cluster)
             nodes = cluster if client.cluster else standalone
             job = runner_arguments(client, nodes, cluster, number, cases, options)
             client_results = run_one(client, command + job, environment, cases, nodes[number])
@@ -125,7 +132,9 @@ def runner_arguments(client, nodes, cluster, number, cases, options):
 
 
 def run_one(client, command, environment, cases, entry):
-    """Runs one runner for at most `RUNNER_SECONDS`, and returns its results. A case that it does not report has failed."""
+    """Runs one runner for at most `RUNNER_SECONDS`, and returns its results. A case for which the runner
+    prints no result counts as failed.
+    """
     child = subprocess.Popen(
         command, env={**os.environ, **environment}, start_new_session=True, stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE, stderr=subprocess.PIPE,

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Runs Redis's own test suite, one unit at a time, against a new three-node Gyre cluster at QUORUM.
+"""Runs Redis's own test suite against a new three-node Gyre cluster at the consistency level QUORUM.
 
-docs/redis-suite.md lists the skipped tests, with reasons. Exits non-zero if a test fails, or if an entry of that list no longer
-matches any test.
+The suite consists of Tcl files called *units*, which this script runs one at a time. docs/redis-suite.md
+lists the tests that are skipped, with reasons. The script exits with a non-zero status if a test fails, or if
+an entry of that list no longer matches any test.
 """
 
 import argparse
@@ -22,18 +23,20 @@ from harness.servers import GyreCluster, free_base_port  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 SKIP_LIST = os.path.join(ROOT, "docs", "redis-suite.md")
-TYPES = ["hash", "set", "zset", "list", "stream", "stream-cgroups", "string", "incr"]
-OTHERS = ["keyspace", "expire", "scan", "sort", "protocol", "quit", "geo", "bitops", "bitfield", "hyperloglog", "pubsub", "pubsubshard",
-          "multi", "scripting", "functions", "dump", "acl", "acl-v2"]
-UNITS = [f"type/{name}" for name in TYPES] + OTHERS
+TYPE_UNITS = ["hash", "set", "zset", "list", "stream", "stream-cgroups", "string", "incr"]
+OTHER_UNITS = ["keyspace", "expire", "scan", "sort", "protocol", "quit", "geo", "bitops", "bitfield", "hyperloglog", "pubsub", "pubsubshard",
+               "multi", "scripting", "functions", "dump", "acl", "acl-v2"]
+UNITS = [f"type/{name}" for name in TYPE_UNITS] + OTHER_UNITS
 UNIT_SECONDS = 1800
 # With `--quick`, a test that takes longer than this is considered hung.
-QUICK_CASE_SECONDS = 120
-# `--quick` skips what takes nearly all of the time: units that first build large keys, and tests that send tens of thousands of commands
-# one at a time.
+QUICK_TEST_SECONDS = 120
+# `--quick` skips the units and tests that account for nearly all of the running time. The units in
+# `LONG_UNITS` build large keys before their first test. The tests that match `LONG_TESTS` send tens of
+# thousands of commands, one at a time.
 LONG_UNITS = ["sort", "hyperloglog"]
-LONG_CASES = "/[Ff]uzz|stress|#4906|10000 |order consistency|encoding conversion|payload random|expired volatile|does not leak in the Lua stack"
-# Skip the tests that need DEBUG or replicas. The suite skips those tagged `external:skip` automatically.
+LONG_TESTS = "/[Ff]uzz|stress|#4906|10000 |order consistency|encoding conversion|payload random|expired volatile|does not leak in the Lua stack"
+# Skip the tests that need DEBUG or Redis's replication. The suite itself skips the tests that are tagged
+# `external:skip`, because it has not started the server.
 TAGS = "-needs:debug -needs:pfdebug -needs:repl"
 OUTCOME = re.compile(r"^\[(ok|skip|ignore|err|exception)\]: (.*)$")
 
@@ -65,7 +68,9 @@ def parse_arguments():
 
 
 def read_skipped():
-    """Returns the tests to skip in each unit, as names or as `/pattern`. Fails if the list names a unit that is not in `UNITS`."""
+    """Reads `SKIP_LIST`, and returns the tests to skip in each unit. Each entry is a test name, or a `/`
+    followed by a regular expression. Fails if the file names a unit that is not in `UNITS`.
+    """
     skipped, unit = {}, None
     with open(SKIP_LIST) as file:
         for line in file.read().splitlines():
@@ -80,7 +85,9 @@ def read_skipped():
 
 
 def run_unit(source, port, unit, skipped, options):
-    """Runs one unit and prints a summary. Returns a description of the failures, which is empty if there are none."""
+    """Runs one unit and prints a summary. Returns a description of the failures, which is empty if there are
+    none.
+    """
     start = time.monotonic()
     with tempfile.NamedTemporaryFile("w", suffix=".skipped") as file:
         file.write("\n".join(skipped))
@@ -88,29 +95,29 @@ def run_unit(source, port, unit, skipped, options):
         command = ["tclsh", "tests/test_helper.tcl", "--host", "127.0.0.1", "--port", str(port)]
         command += ["--single", f"unit/{unit}", "--skipfile", file.name, "--baseport", str(free_base_port(40) + 32)]
         command += ["--tags", TAGS]
-        command += ["--skiptest", LONG_CASES, "--timeout", str(QUICK_CASE_SECONDS)] if options.quick else []
-        # `--durable` continues after an unexpected error.
+        command += ["--skiptest", LONG_TESTS, "--timeout", str(QUICK_TEST_SECONDS)] if options.quick else []
+        # With `--durable`, the suite continues with the next test after an unexpected error.
         command += ["--durable", "--ignore-encoding", "--ignore-digest", "--dont-clean"]
         result = subprocess.run(
             command, cwd=source, env={**os.environ, "TERM": "dumb"}, timeout=UNIT_SECONDS,
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )  # fmt: skip
     output = result.stdout.decode(errors="replace")
-    cases = {kind: [] for kind in ("ok", "skip", "ignore", "err", "exception")}
+    tests_by_outcome = {kind: [] for kind in ("ok", "skip", "ignore", "err", "exception")}
     for line in output.split("The End")[0].splitlines():
         outcome = OUTCOME.match(line)
         if outcome:
-            cases[outcome[1]].append(outcome[2])
-    unmatched = [line for line in skipped if not any(matches(line, name) for name in cases["skip"])]
-    skipped_count, failed = len(cases["skip"] + cases["ignore"]), cases["err"] + cases["exception"]
+            tests_by_outcome[outcome[1]].append(outcome[2])
+    unmatched = [line for line in skipped if not any(matches(line, name) for name in tests_by_outcome["skip"])]
+    skipped_count, failed = len(tests_by_outcome["skip"] + tests_by_outcome["ignore"]), tests_by_outcome["err"] + tests_by_outcome["exception"]
     seconds = time.monotonic() - start
-    print(f"{unit:12} {len(cases['ok']):4} passed, {skipped_count:3} skipped, {len(failed):3} failed, {seconds:4.0f} s", flush=True)
+    print(f"{unit:12} {len(tests_by_outcome['ok']):4} passed, {skipped_count:3} skipped, {len(failed):3} failed, {seconds:4.0f} s", flush=True)
     if options.verbose:
         print(output)
     failures = [f"{os.path.relpath(SKIP_LIST, ROOT)}: {unit} has no test that matches {line!r}" for line in unmatched]
     if failed:
         failures.append(output.split("The following tests failed:")[-1].strip())
-    elif result.returncode != 0 or not cases["ok"]:
+    elif result.returncode != 0 or not tests_by_outcome["ok"]:
         failures += [f"{unit} exited with status {result.returncode}:", *output.splitlines()[-12:]]
     return "\n".join(failures)
 

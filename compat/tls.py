@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
-"""Tests TLS against `gyre dev --tls` with redis-cli, redis-benchmark, the `gyre` CLI and redis-py (standalone and cluster).
+"""Tests TLS connections to a cluster that `gyre dev --tls` has started.
 
-Also checks that a client cannot connect without TLS, or if it does not trust the CA. Exits non-zero at the first failure.
+The clients are redis-cli, redis-benchmark, the `gyre` CLI, and redis-py in standalone and cluster mode. The
+script also checks that a client cannot connect without TLS, or without trusting the CA. It exits with a
+non-zero status at the first failure.
 """
 
 import argparse
@@ -55,8 +57,8 @@ def check_redis_tools(port, ca, certificate, key):
     tls_flags = ["--tls", "--cacert", ca]
     expect("redis-cli writes a key", ["redis-cli", *tls_flags, "-p", str(port), "set", "k", "v"], "OK")
     with_certificate = ["redis-cli", *tls_flags, "--cert", certificate, "--key", key, "-p", str(port + 1), "get", "k"]
-    expect("a client with a certificate reads it from another node", with_certificate, "v")
-    expect("a cluster client reads it", ["redis-cli", "-c", *tls_flags, "-p", str(port + 2), "get", "k"], "v")
+    expect("a client with a certificate reads the key from another node", with_certificate, "v")
+    expect("a cluster client reads the key", ["redis-cli", "-c", *tls_flags, "-p", str(port + 2), "get", "k"], "v")
     without_ca = ["redis-cli", "--tls", "-p", str(port), "ping"]
     expect("a client that does not trust the CA fails to connect", without_ca, "certificate verify failed")
     expect("a client without TLS is rejected", ["redis-cli", "-p", str(port), "get", "k"], "Error")
@@ -68,12 +70,15 @@ def check_gyre_cli(binary, port, ca):
     """Tests the `gyre` commands for operators."""
     for command in ("status", "ring", "hot"):
         output = expect(f"gyre {command} works", [binary, command, "--tls", "--cacert", ca, "--port", str(port)], "")
+        # `gyre status` starts the line of a node with `UN` if that node is up and in its normal state.
         if command == "status" and output.count("UN ") != 3:
             sys.exit(f"three nodes should be up:\n{output}")
 
 
 def expect(description, command, expected):
-    """Runs `command` and returns its output, which must contain `expected`. If that is empty, the exit status must be 0."""
+    """Runs `command` and returns its output, which must contain `expected`. If `expected` is empty, the
+    command must exit with status 0 instead.
+    """
     result = subprocess.run(command, capture_output=True, text=True, timeout=120, stdin=subprocess.DEVNULL, check=False)
     output = result.stdout + result.stderr
     if expected not in output or (not expected and result.returncode != 0):

@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""A two-minute demonstration of node failures that uses only redis-cli.
+"""Demonstrates how Gyre handles node failures, in about two minutes and with redis-cli as the client.
 
 Starts three `gyre server` processes, and checks that:
 
 - a key written through one node can be read through the others;
-- QUORUM still works with one node killed;
-- with two nodes killed, QUORUM fails with `-UNAVAILABLE`, but ONE still works;
+- requests at the consistency level QUORUM still succeed after one node is killed;
+- after two nodes are killed, requests at QUORUM fail with `-UNAVAILABLE`, but requests at ONE still succeed;
 - all data survives a restart.
 
-Exits non-zero at the first check that fails.
+Exits with a non-zero status at the first check that fails.
 """
 
 import argparse
@@ -78,7 +78,7 @@ def all_nodes_up(addresses):
 
 
 def one_killed(cluster, addresses):
-    """QUORUM requests succeed without errors, even immediately after the kill."""
+    """Kills one node, and checks that QUORUM requests succeed, even immediately after the kill."""
     cluster.kill(2)
     for address in addresses[:2]:
         read(address, "healthy")
@@ -90,7 +90,9 @@ def one_killed(cluster, addresses):
 
 
 def two_killed(cluster, addresses):
-    """QUORUM requests fail with a clear error. ONE still serves the keys that the remaining node stores."""
+    """Kills a second node. Checks that QUORUM requests fail with a clear error, and that requests at ONE
+    still succeed for the keys that the remaining node stores.
+    """
     cluster.kill(1)
     wait_until("QUORUM fails with UNAVAILABLE", lambda: is_unavailable(addresses[0]), DETECTION_SECONDS)
     reply = cli(addresses[0], "get", "healthy:0")
@@ -108,7 +110,9 @@ def is_unavailable(address):
 
 
 def restarted(cluster, addresses):
-    """After restarts, every node returns all acknowledged writes, including those that it missed."""
+    """Restarts the two killed nodes, and later the whole cluster. Each time, every node must return all
+    acknowledged writes, including the writes that it missed while it was down.
+    """
     cluster.start(1)
     cluster.start(2)
     wait_serving(cluster, addresses)
@@ -133,19 +137,23 @@ def restarted(cluster, addresses):
 
 
 def wait_serving(cluster, addresses):
-    """Waits until the cluster is ready, and every worker of every node is connected to enough replicas for QUORUM."""
+    """Waits until the cluster is ready, and every worker of every node is connected to enough replicas for
+    QUORUM.
+    """
     cluster.wait_ready()
     for address in addresses:
         wait_until(f"{address} serves QUORUM", lambda p=address: serves_quorum(p), DETECTION_SECONDS)
 
 
 def serves_quorum(address):
-    """Whether every worker of the node serves QUORUM reads. New connections are assigned to the workers round-robin."""
+    """Whether every worker of the node serves QUORUM reads. A node assigns new connections to its workers in
+    turn, so a series of redis-cli calls reaches all of them.
+    """
     return all(cli(address, "get", "none") == "" for _ in range(2 * os.cpu_count()))
 
 
 def expired(addresses, expires):
-    """The key with a TTL has expired on every node."""
+    """Waits until the time `expires`, and checks that the key `expiring` has then expired on every node."""
     time.sleep(max(0.0, expires - time.monotonic()) + 0.1)
     for address in addresses:
         expect(address, "0", "exists", "expiring")

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Performs the rolling upgrade of docs/operations/upgrading.md on a three-node cluster under load.
 
-Every mix of old and new nodes must serve requests and return all acknowledged writes. At the end, the replicas must agree, and the new
-binary must restore a backup made by the old one. The first check that fails raises an exception.
+After each node is upgraded, the cluster must serve requests and return all acknowledged writes, even while
+some nodes still run the old binary. At the end, the replicas must agree, and the new binary must restore a
+backup made by the old one. The first check that fails raises an exception.
 """
 
 import argparse
@@ -23,11 +24,14 @@ ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 WAIT_SECONDS = 60
 PAUSE_SECONDS = 0.02
 ROUNDS = 50
-"""A node counts as serving after this many consecutive rounds of writes without an error."""
+"""A node counts as serving requests once it has completed this many consecutive rounds without an error. In a
+*round*, a `Writer` writes one number to keys of all types.
+"""
 SCRIPT = "return redis.call('SADD', KEYS[1], ARGV[1])"
 SHA = hashlib.sha1(SCRIPT.encode()).hexdigest()
 LIBRARY = "#!lua name=kept\nredis.register_function('seven', function() return 7 end)"
-# Pairs of writes, which only the old binary runs, and the reads that verify them.
+# The test data. Each entry is a pair: the commands that write the data before the upgrade, and the commands
+# that read it back before and after the upgrade.
 DATA = [
     ("SET string text", "GET string"),
     ("SET expiring text EX 86400", "PEXPIRETIME expiring"),
@@ -48,7 +52,9 @@ DATA = [
 
 
 class Writer(threading.Thread):
-    """Writes the numbers 0, 1, 2, … to keys of all types through one node, and reconnects whenever the node restarts."""
+    """Writes the numbers 0, 1, 2, … to keys of all types through one node, and reconnects whenever the node
+    restarts.
+    """
 
     def __init__(self, address):
         super().__init__(daemon=True)
@@ -56,7 +62,9 @@ class Writer(threading.Thread):
         self.attempted, self.acked, self.consecutive, self.error = 0, [], 0, None
 
     def run(self):
-        """Writes until `stopped` is set. A round that fails may have been partly applied, and is not retried."""
+        """Writes until `stopped` is set. A round that fails is not retried, because some of its writes may
+        have been applied.
+        """
         while not self.stopped.wait(PAUSE_SECONDS):
             try:
                 with Resp(self.address, WAIT_SECONDS) as node:
@@ -117,7 +125,7 @@ def main():
             gyre(restored, 0, "restore", backups).check_returncode()
             wait_for_user(restored)
             check(restored, data, [])
-    print("the old backup is restored: ok")
+    print("the new binary restores a backup made by the old one: ok")
 
 
 def call_all(node, commands):
@@ -167,8 +175,10 @@ def load(cluster):
 
 
 def upgrade_node(cluster, index, writers):
-    """Stops a node and restarts it with `cluster.binary`. While it is down, every quorum needs both other nodes, whatever their
-    versions.
+    """Stops node `index`, and restarts it with `cluster.binary`.
+
+    The writers on the other two nodes must keep succeeding while the node is down. Every quorum then consists
+    of exactly those two nodes, which tests that they work together even if they run different binaries.
     """
     can_stop = lambda: gyre(cluster, index, "status", "--can-stop").returncode == 0  # noqa: E731
     wait_until(f"node {index} can be stopped safely", can_stop, WAIT_SECONDS, interval_s=1)
@@ -188,7 +198,9 @@ def wait_serving(writers):
 
 
 def wait_for_user(cluster):
-    """Waits for the restored ACL user, which takes effect within a second."""
+    """Waits until the ACL user `app` from the backup exists. A node may take up to a second to load a
+    restored user.
+    """
     with Resp(cluster.addresses[0], WAIT_SECONDS) as node:
         wait_until("the user is restored", lambda: b"app" in node.call("ACL", "USERS"), WAIT_SECONDS)
 

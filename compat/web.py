@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Tests a node's HTTP API with schemathesis, which generates valid and invalid requests from the node's OpenAPI document.
 
-Exits non-zero if a response does not match the document, or if the node exits.
+Exits non-zero if a response does not match the document, or if the node's process ends during the test.
 """
 
 import argparse
@@ -17,14 +17,14 @@ from harness import packages  # noqa: E402
 from harness.servers import GyreCluster, free_ports  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-RUN_SECONDS = 300
+TIMEOUT_SECONDS = 300
 
 
 def main():
     """Runs schemathesis against one node."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
-    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
-    parser.add_argument("--binary", default=default, help="gyre binary (default: %(default)s)")
+    default_binary = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    parser.add_argument("--binary", default=default_binary, help="gyre binary (default: %(default)s)")
     parser.add_argument("--examples", type=int, default=40, help="number of requests per API operation (default: %(default)s)")
     options = parser.parse_args()
     schemathesis = os.path.join(os.path.dirname(packages.python()), "schemathesis")
@@ -33,14 +33,15 @@ def main():
         schemathesis, "run", f"http://127.0.0.1:{port}/openapi.json",
         "--seed", "1", "--max-examples", str(options.examples),
         "--phases", "examples,coverage,fuzzing", "--continue-on-failure",
-        # A valid request may still be rejected, such as one with If-Match for a missing key.
+        # This check expects every valid request to succeed. But the node rightly rejects some of them, such
+        # as a request with `If-Match` for a missing key.
         "--exclude-checks", "positive_data_acceptance",
     ]  # fmt: skip
     with (
         GyreCluster(options.binary, nodes=1, extra_flags=("--http-port", str(port))) as cluster,
         tempfile.TemporaryDirectory() as directory,
     ):
-        result = subprocess.run(command, cwd=directory, timeout=RUN_SECONDS, check=False)
+        result = subprocess.run(command, cwd=directory, timeout=TIMEOUT_SECONDS, check=False)
         return result.returncode if cluster.processes[0].running() else 1
 
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Builds a .deb from a dynamically linked gyre binary, and a tarball and a container build context from a static one.
+# Builds the packages in DIRECTORY. The .deb contains BINARY, a dynamically linked gyre binary. The tarball
+# and the build context for the container image contain STATIC_BINARY, a statically linked one.
 #
 #   packaging/build.sh BINARY STATIC_BINARY DIRECTORY [DEBIAN_REVISION]
 set -euo pipefail
@@ -13,7 +14,8 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
 
-# Strips debug information, but keeps function names for profiles and panic backtraces.
+# install_binary BINARY DIRECTORY: copies the binary without its debug information, but keeps function names
+# for profiles and panic backtraces.
 install_binary() { strip --strip-debug -o "$2/gyre" "$1"; }
 
 # Files shared by the .deb and the tarball.
@@ -48,7 +50,8 @@ pack_tarball() {
   tar --owner=0 --group=0 -czf "$out/$name.tar.gz" "$name"
 }
 
-# The image contains only the binary and a data directory that its user can write to.
+# The image contains only the binary and a data directory that is writable by the image's unprivileged user
+# (ID 65532).
 pack_container() {
   mkdir -p image/usr/bin image/etc data "$out/container"
   install_binary "$static" image/usr/bin

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# The package tests. check.sh runs this script inside the Debian container that it boots.
+# The package tests. check.sh boots a Debian container, and runs this script inside it. Lines that start with
+# `:` do nothing: they are section headings, which `set -x` prints to the log.
 set -euo pipefail
 cd /check
 exec >log 2>&1
@@ -21,6 +22,7 @@ dpkg -i gyre_*-1_*.deb
 [ "$(unit_property ActiveState)" = inactive ]
 [ "$(stat -c '%U %a' /etc/gyre/gyre.toml)" = 'gyre 640' ]
 systemd-analyze verify gyre.service
+# Check that the manual pages are installed, by looking for the option `--allow-resurrection`.
 man gyre-restore | grep resurrection
 bash -c '. /usr/share/bash-completion/completions/gyre.bash && complete -p gyre'
 systemctl enable --now gyre
@@ -39,17 +41,17 @@ kill -9 "$(unit_property MainPID)"
 expect_reply value get key
 
 : Upgrade
-before=$(unit_property MainPID)
+pid_before=$(unit_property MainPID)
 dpkg -i gyre_*-2_*.deb
-[ "$(unit_property MainPID)" = "$before" ]
+[ "$(unit_property MainPID)" = "$pid_before" ]
 systemctl restart gyre
 expect_reply value get key
 expect_reply $'timeout\n77' config get timeout
 
 : Remove
-before=$(unit_property MainPID)
+pid_before=$(unit_property MainPID)
 dpkg --remove gyre
-[ ! -e "/proc/$before" ]
+[ ! -e "/proc/$pid_before" ]
 [ ! -e /usr/bin/gyre ]
 [ -e /etc/gyre/gyre.toml ]
 dpkg --purge gyre
@@ -63,20 +65,21 @@ systemctl enable --now /usr/local/share/gyre/gyre.service
 expect_reply value get key
 systemctl stop gyre
 
-: Run the contents of the container image, as its user and as PID 1
+: Run the contents of the container image, as the user of the image and as PID 1
 mkdir -p image/proc image/dev
 tar -xf image.tar -C image
 mount --rbind /dev image/dev
 GYRE_DIR=/data unshare --pid --fork --mount-proc --root image --setuid 65532 --setgid 65532 /usr/bin/gyre server &
 expect_reply OK set other value
 expect_reply 7 eval 'pcall(error) return 7' 0
+# The static binary must resolve host names even if nsswitch.conf names an unknown source (see names.c).
 echo '127.0.0.1 node' >image/etc/hosts
 echo 'hosts: elsewhere' >image/etc/nsswitch.conf
 chroot image gyre status --host node
 gyre restore backups
 expect_reply value get key
-read -r node <<<"$(cat "/proc/$!/task/$!/children")"
-kill -TERM "$node"
+read -r node_pid <<<"$(cat "/proc/$!/task/$!/children")"
+kill -TERM "$node_pid"
 wait $!
 
 touch passed

@@ -13,7 +13,7 @@ if ! hash debootstrap systemd-nspawn buildah 2>/dev/null; then
   apt-get update -qq
   DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends debootstrap systemd-container buildah
 fi
-# Use the same Debian release as this machine, because the .deb depends on its shared libraries.
+# Use the same Debian release as this machine, because the .deb depends on that release's shared libraries.
 release=$(. /etc/os-release && echo "$VERSION_CODENAME")
 if [ ! -d "$cache/$release" ]; then
   debootstrap --variant=minbase --include=systemd-sysv,dbus,adduser,redis-tools,man-db "$release" "$work/new" >/dev/null
@@ -27,6 +27,7 @@ fi
 
 cp -a "$cache/$release" "$work/root"
 check=$work/root/check
+# Build two Debian revisions, so that the test can upgrade from the first to the second.
 "$here/build.sh" "$binary" "$static" "$check" 1 >/dev/null
 "$here/build.sh" "$binary" "$static" "$check" 2 >/dev/null
 buildah --root "$work/images" --runroot "$work/run" --storage-driver vfs \

@@ -1,7 +1,10 @@
 #!/usr/bin/env bash
-# Installs redis-server 7.2 and Valkey from conda-forge into the build directory, and prints the paths of their binaries. Tests compare Gyre's
-# replies with these servers in addition to Debian's redis-server. Prints no paths if micromamba is not installed.
-# To install other servers instead, pass them as arguments, such as `kvrocks=2.14.0`.
+# Installs reference servers that are newer than Debian's `redis-server`, and prints the paths of their
+# binaries. Tests compare Gyre's replies with the replies of these servers and of Debian's.
+#
+# By default, the script installs Redis 7.2 and Valkey from conda-forge into the build directory. To install
+# other servers instead, pass them as arguments, such as `kvrocks=2.14.0`. The script prints no paths if
+# `micromamba` is not installed.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

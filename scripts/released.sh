@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Prints the path of the gyre binary of a release. If it is not cached, builds it from the Git history first.
+# Prints the path of the `gyre` binary of the release VERSION. If that binary is not cached, builds it from
+# the Git history first.
 #
 #   scripts/released.sh VERSION
 set -euo pipefail
@@ -8,7 +9,9 @@ cd "$(dirname "$0")/.."
 version=$1 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 
 commit=$(git rev-parse --quiet --verify "refs/tags/v$version^{commit}" || true)
-# Without the tag, find the commit that set the version. That fails in a shallow clone, where the oldest commit appears to set it.
+# If the release has no tag in this clone, use the commit that set the version in `Cargo.toml`. Skip this
+# search in a shallow clone: there, the oldest commit appears to add every line, so it could be chosen
+# wrongly.
 if [ -z "$commit" ] && [ "$(git rev-parse --is-shallow-repository)" = false ]; then
   commit=$(git log --format=%H -G"^version = \"${version//./\\.}\"" -- Cargo.toml | tail -1)
 fi
@@ -21,7 +24,8 @@ if [ ! -x "$binary" ]; then
   trap 'rm -rf "$work"' EXIT
   git archive "$commit" | tar -x -C "$work"
   cd "$work"
-  # Share only RocksDB with the current build. With a shared target directory, Cargo would confuse the crates of the two source trees.
+  # Share only the compiled RocksDB library with the current build. With a shared target directory, Cargo
+  # would confuse the crates of the two source trees.
   rocksdb=$(CARGO_TARGET_DIR=$target scripts/rocksdb.sh)
   ROCKSDB_LIB_DIR=$rocksdb ROCKSDB_STATIC=1 cargo build --release --locked --target-dir target >&2
   install -D target/release/gyre "$binary.part"

@@ -1,4 +1,4 @@
-//! Listener threads: accept client, HTTP and peer connections and hand them to the workers.
+//! The listener threads, which accept client, HTTP and peer connections and hand them to the workers.
 
 mod handshakes;
 
@@ -24,8 +24,9 @@ use crate::worker::node::Node;
 use handshakes::TlsHandshaker;
 
 const TOO_MANY_CLIENTS_TEXT: &str = "ERR max number of clients reached";
-/// Maximum number of unauthenticated connections to the peer port, so that they cannot exhaust the file
-/// descriptors ([`files`]) that peer connections and the store need. A rejected node reconnects.
+/// Maximum number of unauthenticated connections to the peer port. The limit keeps them from using up the
+/// file descriptors that authenticated peer connections and the store need (see [`files`]). If a real peer's
+/// connection is closed because of this limit, the peer connects again.
 const PEER_HANDSHAKES_MAX: usize = 128;
 
 /// A node's bound listening sockets.
@@ -73,7 +74,8 @@ pub fn start(
     Ok(())
 }
 
-/// Distributes client connections round-robin among the workers, after a TLS handshake if `handshaker` is set.
+/// Starts a thread that distributes client connections round-robin among the workers, after a TLS handshake
+/// if `handshaker` is set.
 fn accept_clients(
     node: &Arc<Node>,
     shared: &Arc<SharedState>,
@@ -94,7 +96,8 @@ fn accept_clients(
                 // Best effort: the connection is closed whether or not the error fits in the socket buffer.
                 let _ = io::Write::write_all(&mut &stream, format!("-{text}\r\n").as_bytes());
             }
-            // A TLS handshake is too expensive just to report that `maxclients` is reached.
+            // Close the connection without a reply. Reporting that `maxclients` is reached is not worth the
+            // cost of a TLS handshake.
             (Some(TOO_MANY_CLIENTS_TEXT), Some(_)) => {}
             (Some(text), Some(handshaker)) => {
                 handshaker.handshake(stream, Some(format!("-{text}\r\n")), hand_off);
@@ -118,7 +121,8 @@ fn accept_http(
     let (node, shared, render_metrics) = (Arc::clone(node), Arc::clone(shared), Arc::clone(render_metrics));
     let mut workers = (1..node.mailboxes.len()).cycle();
     let dispatch = move |node: &Arc<Node>, stream: TcpStream| {
-        // Over the limit, close the connection without a response: HTTP clients retry.
+        // If there are too many HTTP connections, close the new one without a response. HTTP clients retry in
+        // that case.
         if shared.http_permits.in_use() < files::http_connections_max(node.config.load().maxclients)
             && let Some(worker) = workers.next()
         {
@@ -135,8 +139,10 @@ fn accept_http(
     Ok(())
 }
 
-/// Accepts peer connections. Each one holds a weak reference to `unauthenticated` until its handshakes complete, so
-/// the weak count is the number of unauthenticated connections across all peer listeners.
+/// Starts a thread that accepts peer connections and hands them to worker 0, the control plane's worker. Each
+/// connection holds a weak reference to `unauthenticated` until it has completed the TLS handshake, if any,
+/// and the handshake of the peer protocol. So the weak count is the number of unauthenticated connections
+/// across all peer listeners.
 fn accept_peers(
     node: &Arc<Node>,
     listener: TcpListener,
@@ -183,11 +189,12 @@ fn to_worker(
 /// Delays accepting clients until the node is ready, or a deadline passes.
 ///
 /// A restarted node needs a few milliseconds to connect to its peers, check its clock against theirs and load
-/// the ACL. Clients that connect meanwhile wait in the listen backlog instead of receiving errors. If too few
-/// peers are up, the deadline ensures that clients still get an error promptly.
+/// the ACL users. Clients that connect meanwhile wait in the listen backlog instead of receiving errors. If
+/// too few peers are up, the deadline ensures that clients still get an error promptly.
 fn wait_until_ready(node: &Node) {
     const QUORUM_WAIT_MAX: Duration = Duration::from_secs(1);
-    // A node with no peer to check its clock against falls back to its own clock within this time.
+    // The longer deadline for a node that is still waiting to check its clock. If no peer is available for
+    // that check, the node starts to trust its own clock within this time.
     const CLOCK_WAIT_MAX: Duration = Duration::from_secs(4);
     let started = Instant::now();
     while matches!(
@@ -203,6 +210,7 @@ fn wait_until_ready(node: &Node) {
     }
 }
 
+/// Passes each new connection of `listener` to `dispatch`, until the node shuts down.
 fn accept(
     node: &Arc<Node>,
     listener: &TcpListener,
@@ -221,7 +229,7 @@ fn accept(
         if node.stopping.load(Ordering::Acquire) {
             return Ok(());
         }
-        // If the socket options cannot be set, the connection is already closed.
+        // Setting the socket options fails only if the connection is already closed, so drop it in that case.
         if set_socket_options(node, &stream).is_ok() {
             dispatch(node, stream);
         }
@@ -231,7 +239,7 @@ fn accept(
 /// Returns the error with which to reject a new client, if any.
 fn rejection(node: &Node, shared: &SharedState, stream: &TcpStream) -> Option<&'static str> {
     let config = node.config.load();
-    // A socket without a peer address is already disconnected.
+    // `peer_addr` fails only if the client has already disconnected, so that case needs no rejection.
     let is_denied = stream.peer_addr().is_ok_and(|address| protected_mode_denies(&config, address.ip()));
     if is_denied {
         Some(PROTECTED_MODE_TEXT)

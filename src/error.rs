@@ -1,4 +1,4 @@
-//! Startup errors.
+//! The errors with which `gyre server` exits.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,7 +29,8 @@ pub enum StartupError {
         setting: &'static str,
         source: io::Error,
     },
-    /// The store has corruption that the node can neither salvage online nor tolerate.
+    /// The store has corruption that the node can neither run with nor repair by a salvage while it is
+    /// running.
     #[error(
         "{reason}\nIf other nodes have replicas of this node's data, move {dir} away and start this node with the same settings and \
          `--node-id` (see `gyre status` on another node): it then restores its data from them. Otherwise, restore the directory \

@@ -1,8 +1,8 @@
 //! Budget of file descriptors.
 //!
-//! Each client uses one. If clients took them all, the store could not open its SST files, and after one such
-//! failure the store stays closed until a restart. Clients and the store therefore get separate budgets, and
-//! excess clients are rejected.
+//! Each client connection uses one file descriptor. If clients took all descriptors, the store could not open
+//! its SST files, and after one such failure the store stays closed until a restart. Clients and the store
+//! therefore get separate budgets, and excess clients are rejected.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -19,8 +19,9 @@ pub struct DescriptorBudget {
     pub sst_files: usize,
 }
 
-/// Divides `files` descriptors. Clients get up to `maxclients`, after the reserves. HTTP connections get [a
-/// fraction](http_connections_max) of that number, and the store gets the rest.
+/// Divides the process's `open_file_limit` among the users of descriptors. [`RESERVED_DESCRIPTORS`] and
+/// [`SST_FILES_MIN`] are set aside first. Of the remainder, clients get up to `maxclients`, HTTP connections
+/// get [a quarter as many](http_connections_max) as the clients, and the store gets the rest.
 pub fn divide(files: usize, maxclients: usize) -> DescriptorBudget {
     let free = files.saturating_sub(RESERVED_DESCRIPTORS + SST_FILES_MIN);
     let clients = maxclients.min(free - http_connections_max(free)).max(1);
@@ -30,8 +31,8 @@ pub fn divide(files: usize, maxclients: usize) -> DescriptorBudget {
     }
 }
 
-/// The HTTP connection limit for a given client limit. The limits are separate, so neither kind can starve
-/// the other.
+/// The HTTP connection limit for a given client limit. The limits are separate, so that HTTP connections
+/// cannot use up the descriptors of Redis clients, or the other way around.
 pub fn http_connections_max(clients: usize) -> usize {
     clients / 4
 }

@@ -3,9 +3,9 @@
 //! Both are stored in the data directory, which may be a stale copy. In every handshake, the peer reports the
 //! latest incarnation of this node that it has seen. If the directory has no record of that incarnation,
 //! another process has run as this node since the copy was made. This process then moves to a higher
-//! incarnation, and serves no replica reads until anti-entropy has completed ([`LocalIdentity::advance_if_stale`]).
-//! Identity fencing by the peers ensures that the other process has exited (see `fencing` in
-//! [`crate::worker::links`]).
+//! incarnation, and serves no replica reads until anti-entropy has completed
+//! ([`LocalIdentity::advance_if_stale`]). The peers admit only one process per node ID, which ensures that
+//! the other process has exited (see `fencing` in [`crate::worker::links`]).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,11 +21,13 @@ use crate::error::StartupError;
 
 pub(crate) const META_NODE_ID: &str = "node-id";
 pub(crate) const META_INCARNATION: &str = "incarnation";
-/// The node's copy of the ACL users: an encoded record.
+/// The metadata key of the node's local copy of the ACL users. Its value is the encoded record of the key
+/// that holds the users.
 pub(crate) const META_USERS: &str = "users";
-/// Name of the new cluster for which the directory left its old one ([`leave_cluster`]).
+/// The metadata key that [`detach_from_cluster`] writes. Its value is the name of the new cluster that is
+/// bootstrapped from this data directory.
 const META_NEW_CLUSTER: &str = "new-cluster";
-/// Number of hints scanned per step.
+/// Number of hints that [`detach_from_cluster`] scans at a time while it deletes them.
 const HINTS_PER_STEP: usize = 10_000;
 
 /// The node's ID and incarnation history.
@@ -41,11 +43,11 @@ pub struct LocalIdentity {
 }
 
 impl LocalIdentity {
-    /// Loads the identity from `store` and begins a new incarnation. A new store gets the ID `with_requirepass`, or a
-    /// random one.
+    /// Loads the identity from `store` and begins a new incarnation. A new store gets the `configured` node
+    /// ID, or else a random one.
     ///
     /// # Errors
-    /// [`StartupError`] if the store belongs to a node other than `with_requirepass`, or cannot be read or written.
+    /// [`StartupError`] if the store belongs to a node other than `configured`, or cannot be read or written.
     pub fn load(store: &Store, configured: Option<NodeId>) -> Result<LocalIdentity, StartupError> {
         let node = node_id(store, configured)?;
         let to_error = |_| corrupt_metadata(META_INCARNATION);
@@ -68,23 +70,25 @@ impl LocalIdentity {
         self.incarnation.load(Ordering::Acquire)
     }
 
-    /// Whether `incarnation` is in the directory's history of this node; 0 means no incarnation.
+    /// Whether the data directory has a record of `incarnation`. A number that is older than the whole
+    /// recorded history counts as known, and so does 0, which means "no incarnation".
     pub fn knows(&self, incarnation: u64) -> bool {
         self.history.lock().knows(incarnation)
     }
 
-    /// Calls [`LocalIdentity::advance_past`] if the directory has no record of incarnation `other`, which means
-    /// that it is a stale copy.
+    /// Calls [`LocalIdentity::advance_past`] if the directory has no record of incarnation `other`, which
+    /// means that the directory is a stale copy.
     pub fn advance_if_stale(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
         let _exclusive = self.advance_lock.lock();
         if self.knows(other) { Ok(()) } else { self.advance_past(store, other, ring) }
     }
 
-    /// Moves to an incarnation above `other`, which may have had data that this directory lacks. Slots that
-    /// have other replicas in `ring` serve no replica reads until anti-entropy has completed. May block on
-    /// disk I/O.
+    /// Moves to an incarnation above `other`. The process that ran as `other` may have stored data that this
+    /// directory lacks, so this node serves no replica reads until anti-entropy has completed. Slots that
+    /// have no other replica in `ring` are exempt. May block on disk I/O.
     pub fn advance_past(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
-        // Mark the slots before recording the incarnation, so that a crash in between repeats both steps.
+        // Mark the slots before recording the incarnation, so that both steps are repeated after a crash
+        // between them.
         store.mark_incomplete(&shared_slots(ring, self.node))?;
         let mut history = self.history.lock().clone();
         history.advance_past(other, rand::random());
@@ -100,26 +104,28 @@ impl LocalIdentity {
     }
 }
 
-/// Detaches `store`, a copy of a node's data, from its cluster: it keeps its keys, but loses its membership
-/// and node ID. The node then bootstraps the cluster `name`, alone or with its seeds. Idempotent, so the node
-/// can be restarted with the same flags.
+/// Detaches `store`, a copy of a node's data, from its cluster: the store keeps its keys, but loses its
+/// membership and node ID. The node then bootstraps the cluster `name`, alone or with its seeds. Idempotent,
+/// so the node can be restarted with the same flags.
 ///
 /// # Errors
-/// [`StorageError`]. The call must then be repeated.
+/// Fails if the store cannot be read or written. The call must then be repeated.
 pub fn leave_cluster(store: &Store, name: &str) -> Result<(), StorageError> {
     if store.meta_get(META_NODE_ID)?.is_none() || is_detached_for(store, name)? {
         return Ok(());
     }
     TransactionTable::clear_log(store)?;
-    // Hints name nodes of the old cluster, so drop them and mark all slots for repair. A marked slot goes
-    // through anti-entropy, or is handed off to its new replicas.
+    // Hints name nodes of the old cluster, so drop them and mark all slots for repair. Each marked slot is
+    // then compared by anti-entropy or, if this node is no longer one of its replicas, handed off to the new
+    // replicas.
     let mut pass = Some(HintExpiryPass::default());
     while let Some(step) = pass {
         pass = store.expire_hints(step, Hlc(u64::MAX), HINTS_PER_STEP)?;
     }
     let clock = store.clock_mark();
     store.mark_slots(&(0..SLOTS).map(|slot| (slot, clock)).collect::<Vec<_>>())?;
-    // The users protect the data in the new cluster as well, even before their replicas there have received them.
+    // Keep the local copy of the ACL users, so that they restrict access in the new cluster from the start,
+    // even before the key that holds them has reached its new replicas.
     let users = store.meta_get(META_USERS)?;
     let users = users.as_deref().map(|users| (META_USERS, users));
     store
@@ -135,7 +141,7 @@ fn is_detached_for(store: &Store, name: &str) -> Result<bool, StorageError> {
     Ok(store.meta_get(META_NEW_CLUSTER)?.is_some_and(|stored| stored == name.as_bytes()))
 }
 
-/// Whether `store` holds data from a previous cluster ([`leave_cluster`]).
+/// Whether `store` holds data from a previous cluster ([`detach_from_cluster`]).
 pub fn has_data(store: &Store) -> Result<bool, StorageError> {
     Ok(store.meta_get(META_NEW_CLUSTER)?.is_some())
 }

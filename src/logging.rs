@@ -46,8 +46,9 @@ pub fn set_level(level: LogLevel) {
 
 /// Makes a panic on any thread log its cause and abort the process.
 ///
-/// A panic means that an invariant is broken. If only its task ended, the locks and queues that the task holds would
-/// block other requests while the node reports healthy. The other replicas take over from a node that has exited.
+/// A panic means that an invariant is broken. If only the panicking task ended, the locks and queues that it
+/// holds would block other requests while the node still reported itself as healthy. If the whole process
+/// exits, the other replicas take over.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = Backtrace::capture();
@@ -63,8 +64,8 @@ pub fn abort_on_panic() {
     }));
 }
 
-/// Formats the message and the fields of an event with control characters escaped, so that text from a client, a
-/// script or a peer cannot start a line of its own.
+/// Formats the message and the fields of an event with control characters escaped, so that text from a
+/// client, a script or a peer cannot contain a line break and so forge a log line.
 struct SingleLineFields;
 
 impl<'writer> FormatFields<'writer> for SingleLineFields {
@@ -97,7 +98,8 @@ mod tests {
 
     use super::*;
 
-    /// Runs again in a child process, which is the one that panics.
+    /// The test runs itself again in a child process. The child panics, and the parent checks the child's log
+    /// and exit status.
     #[test]
     fn a_panic_in_one_thread_is_logged_in_one_line_and_aborts_the_process() {
         const CHILD: &str = "GYRE_TEST_PANIC";

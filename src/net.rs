@@ -15,10 +15,11 @@ pub use stream::{DetachedStream, NetStream, StreamReader, StreamWriter};
 const BACKLOG: i32 = 511;
 
 /// Listens on `port` at each of `addresses`, skipping optional addresses that this machine does not have.
-/// Returns no listeners if `port` is 0. `setting` names the port in errors.
+/// Returns no listeners if `port` is 0. `setting` is the name of the port's setting, for error messages.
 ///
 /// # Errors
-/// [`StartupError::Listen`] if any other address cannot be bound, or all addresses were skipped.
+/// [`StartupError::Listen`] if an address is in use, if an address that is not optional cannot be bound, or
+/// if all addresses were skipped.
 pub fn listen(
     addresses: &Addresses,
     port: u16,
@@ -58,10 +59,11 @@ fn open(address: SocketAddr) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// A drained buffer with a larger capacity is freed instead of reused.
+/// Once a buffer has been sent completely, it is reused only if its capacity is at most this many bytes.
+/// Otherwise it is freed.
 const RETAINED_BYTES_MAX: usize = 1 << 20;
 
-/// The write half of a socket, and the send offset into the caller's buffer.
+/// The write half of a socket, and a count of the bytes of the caller's buffer that were already sent.
 pub struct SocketSender {
     write: StreamWriter,
     sent: Cell<usize>,
@@ -80,7 +82,7 @@ pub enum SendProgress {
 }
 
 impl SocketSender {
-    /// Creates a sender at offset zero.
+    /// Creates a sender that has sent nothing yet.
     pub fn new(write: StreamWriter) -> SocketSender {
         SocketSender { write, sent: Cell::new(0), closed: Cell::new(false), is_blocked: Cell::new(false) }
     }

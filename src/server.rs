@@ -32,13 +32,14 @@ use crate::worker::{self, maintenance};
 
 /// The reason why a node stopped.
 enum ExitReason {
-    /// It received a stop signal.
+    /// The node received SIGTERM or SIGINT.
     Stopped,
-    /// It must restart in a new process, with an empty store ([`rejoin`]).
+    /// The node is an expired member, so it must restart in a new process, with an empty store ([`rejoin`]).
     Rejoining,
 }
 
-/// Runs a node until it stops, or re-executes the process to rejoin.
+/// Runs a node until it stops. If the node must rejoin its cluster with an empty store, re-executes the
+/// program instead of returning. `starts_new_cluster` is the `--new-cluster` flag.
 ///
 /// # Errors
 /// A message for the operator if the node did not start or stop cleanly.
@@ -59,11 +60,11 @@ fn re_execute() -> String {
     format!("cannot re-execute the process; restart this node so that it can rejoin empty: {error}")
 }
 
-/// Runs a node until SIGTERM or SIGINT. With `has_new_cluster`, the data directory is a copy from which to
-/// bootstrap a new cluster.
+/// Runs a node until SIGTERM or SIGINT. With `starts_new_cluster`, the data directory is a copy taken from
+/// another cluster, and the node uses its data to bootstrap a new cluster.
 ///
 /// # Errors
-/// [`StartupError`] if the node cannot start because of its directory, a port or its settings.
+/// [`StartupError`] if the node cannot start because of its data directory, a port or its settings.
 fn run(mut config: Config, has_new_cluster: bool) -> Result<ExitReason, StartupError> {
     let stop = Arc::new(AtomicBool::new(false));
     let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT, SIGHUP])?;
@@ -107,8 +108,8 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<ExitReason, StartupE
             Ok(())
         })?
     };
-    // Report readiness before the cluster has bootstrapped. Otherwise a tool that starts nodes one at a time
-    // would wait forever.
+    // Report readiness to systemd without waiting for the cluster to bootstrap. Bootstrap needs the other
+    // nodes, so a tool that starts a node only once the previous one is ready would otherwise wait forever.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!(%error, "cannot notify systemd that the node has started");
     }
@@ -120,12 +121,12 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<ExitReason, StartupE
             );
             break;
         }
-        // The terminal that started the node was closed.
+        // SIGHUP only means that the terminal that started the node was closed.
         tracing::info!("ignoring SIGHUP");
     }
     node.stopping.store(true, Ordering::Release);
-    // Announce the shutdown, so that peers send no new requests. Requests already received are still
-    // answered.
+    // Run the control plane now, so that it sees `stopping` and announces the shutdown to the peers, which
+    // then send no new requests. Requests already received are still answered.
     node.notify_control(ControlInput::Tick);
     let control = threads.remove(0);
     (1..node.mailboxes.len()).for_each(|index| node.on_worker(index, |worker| worker.request_stop()));
@@ -151,8 +152,8 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<ExitReason, StartupE
     Ok(ExitReason::Stopped)
 }
 
-/// Binds `http-port`. An explicit port uses the client addresses. The default port uses loopback only, and a
-/// failure to bind it is not fatal.
+/// Binds `http-port`. If the operator has set the port, it is bound on the same addresses as the client port.
+/// Otherwise the default port is bound on loopback only, and a failure to bind it is not fatal.
 fn listen_http(config: &Config) -> Result<Vec<TcpListener>, StartupError> {
     const SETTING: &str = "http-port";
     match (config.http_port, config.http_port()) {
@@ -164,8 +165,8 @@ fn listen_http(config: &Config) -> Result<Vec<TcpListener>, StartupError> {
     }
 }
 
-/// Lowers `maxclients` to fit the open file limit. Returns the number of SST files that the store may keep
-/// open.
+/// Divides the process's limit on open files between client connections and RocksDB's SST files, and lowers
+/// `maxclients` if it does not fit. Returns the number of SST files that the store may keep open.
 fn divide_descriptors(config: &mut Config) -> usize {
     let files = files::raise_limit();
     let files::DescriptorBudget { clients, sst_files } = files::divide(files, config.maxclients);

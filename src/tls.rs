@@ -1,5 +1,5 @@
-//! TLS credentials: the node's certificate and key, and the trusted CAs. Loaded from files, and reloaded when
-//! the files change.
+//! TLS credentials: the node's certificate and key, and the trusted CAs. They are loaded from files, and
+//! reloaded when the files change.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -32,11 +32,12 @@ pub struct TlsCredentials {
     pub clients: TlsAcceptor,
     /// The configuration of peer connections, if they use TLS.
     pub peers: Option<PeerTls>,
-    /// The state of the files when they were read.
+    /// The modification times and sizes that the files had when they were read.
     pub files: TlsFileState,
 }
 
-/// Both sides of a peer connection, with mutual certificate authentication.
+/// The TLS configurations for accepting and for dialing peer connections. Each side verifies the other's
+/// certificate.
 pub struct PeerTls {
     pub accept: TlsAcceptor,
     pub dial: TlsConnector,
@@ -58,7 +59,7 @@ pub enum TlsError {
     /// The CA file has no certificates.
     #[error("{setting} {path}: {source}", path = .path.display())]
     EmptyCa { setting: &'static str, path: PathBuf, source: VerifierBuilderError },
-    /// The certificate and key were rejected, usually because they do not match.
+    /// `rustls` has rejected the certificate and key, usually because they do not match.
     #[error("tls-cert-file and tls-key-file: {0}{hint}", hint = hint(.0))]
     KeyPair(#[from] Error),
 }
@@ -101,7 +102,8 @@ impl TlsCredentials {
         let trusted = ("tls-ca-cert-file", config.tls_ca_cert_file.as_path());
         let clients = match config.tls_auth_clients {
             TlsClientAuth::No => WebPkiClientVerifier::no_client_auth(),
-            // Only peer connections use TLS, so no client CA is required.
+            // No client port uses TLS, only peer connections do, so no CA for client certificates is
+            // required.
             _ if config.tls_port == 0 && config.tls_http_port == 0 => WebPkiClientVerifier::no_client_auth(),
             mode => client_verifier(trusted, mode == TlsClientAuth::Optional)?,
         };
@@ -149,13 +151,14 @@ impl TlsFileState {
 
 #[expect(
     deprecated,
-    reason = "the alternative provider has post-quantum key exchange, but more build dependencies"
+    reason = "the alternative to `ring` offers post-quantum key exchange, but has more build dependencies"
 )]
 fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// The remedy for an error that OpenSSL's defaults commonly cause.
+/// Advice to append to the message of `error` if the certificate is not X.509 version 3, which is common with
+/// OpenSSL's default options. Empty for other errors.
 fn hint(error: &Error) -> &'static str {
     if error.to_string().contains("UnsupportedCertVersion") {
         " (the certificate must be X.509 version 3; pass -extfile to `openssl x509 -req`)"
@@ -173,7 +176,7 @@ fn certificates(setting: &'static str, path: &Path) -> Result<Vec<CertificateDer
     read.map_err(|source| file_error(setting, path, source))
 }
 
-/// The name and path of a CA file setting.
+/// The name of a setting that specifies a CA file, and the path of that file.
 type CaFile<'a> = (&'static str, &'a Path);
 
 fn root_certificates((setting, path): CaFile<'_>) -> Result<Arc<RootCertStore>, TlsError> {
@@ -204,8 +207,9 @@ fn empty_ca_error((setting, path): CaFile<'_>, source: VerifierBuilderError) -> 
     TlsError::EmptyCa { setting, path: path.into(), source }
 }
 
-/// Accepts any certificate from the CA regardless of host name, as Redis does between nodes. A node's address
-/// may change, and the CA only certifies that the holder is a node, not which one.
+/// Accepts any certificate that the trusted CA has signed, regardless of its host name, as Redis does between
+/// nodes. A node's address may change, and the CA only certifies that the holder is a node of the cluster,
+/// not which node it is.
 #[derive(Debug)]
 struct AnyHostNameVerifier(Arc<WebPkiServerVerifier>);
 
@@ -218,7 +222,8 @@ impl ServerCertVerifier for AnyHostNameVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // The name is checked last, so a name error means that all other checks passed.
+        // The inner verifier checks the host name last, so a host name error means that all other checks
+        // passed.
         match self.0.verify_server_cert(certificate, intermediates, name, ocsp_response, now) {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },

@@ -21,7 +21,8 @@ fn memtable() {
         .file(format!("{SOURCES}/rows.cc"))
         .include(headers.join("include"))
         .include(headers)
-        // Match the defines with which librocksdb-sys compiles RocksDB, where the headers depend on them.
+        // RocksDB's headers depend on these macros, so they must be defined as they are when `librocksdb-sys`
+        // compiles RocksDB.
         .define("NDEBUG", None)
         .define(system, None)
         .define("ROCKSDB_PLATFORM_POSIX", None)

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 /// Directories that are not searched, in addition to hidden ones.
 const SKIPPED_DIRECTORIES: &[&str] = &["target", "node_modules"];
-/// The source directories.
+/// The top-level directories that contain source code. Text in backticks that starts with one of them is
+/// treated as a source path.
 const SOURCES: &[&str] = &[
     "protocol",
     "storage",
@@ -23,7 +24,7 @@ const SOURCES: &[&str] = &[
     "fuzz",
     "packaging",
 ];
-/// Crate names, which have the same prefix as metrics.
+/// Crate names. They start with `gyre_`, as metric names do, and must not be mistaken for metrics.
 const CRATES: &[&str] = &["gyre_cluster", "gyre_protocol", "gyre_simulation", "gyre_storage"];
 
 #[test]
@@ -40,7 +41,9 @@ fn links_are_not_broken() {
     assert!(broken.is_empty(), "\n{}", broken.join("\n"));
 }
 
-/// A link that leaves `docs/` works in a repository browser, but is broken in the built book.
+/// The *book* is the website that mdBook builds from `docs/`. Every page must be listed in its table of
+/// contents, and no relative link may leave `docs/`: such a link works in a repository browser, but is broken
+/// in the book.
 #[test]
 fn the_book_is_complete_and_self_contained() {
     let book = root().join("docs").canonicalize().unwrap();
@@ -102,12 +105,13 @@ fn exists(page: &Path, link: &str) -> bool {
     file.exists() && (heading.is_empty() || has_heading())
 }
 
-/// The targets of all links.
+/// The targets of all Markdown links in `text`.
 fn links(text: &str) -> impl Iterator<Item = &str> {
     text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link)
 }
 
-/// The heading anchors: lowercase, without punctuation, and with dashes for spaces.
+/// The anchors of the headings in `text`. An anchor is the heading in lowercase, without punctuation, and
+/// with dashes for spaces.
 fn headings(text: &str) -> impl Iterator<Item = String> {
     let is_anchor_char = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
     text.lines().filter(|line| line.starts_with('#')).map(move |line| {
@@ -147,7 +151,7 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The checkout that the test runs in, which may differ from the one it was compiled in.
+/// The root of the checkout in which the test runs. The test may have been compiled in a different checkout.
 fn root() -> PathBuf {
     std::env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from)
 }

@@ -1,4 +1,5 @@
-//! The messages that the setup script prints on a fresh machine.
+//! Tests the messages that the setup script, `scripts/install-deps.sh`, prints on a machine that is not set
+//! up yet.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::env;
@@ -22,7 +23,7 @@ fn an_outdated_rust_toolchain_is_reported_first_with_an_install_command() {
     let lines: Vec<&str> = text.lines().collect();
     assert!(!output.status.success() && output.stdout.is_empty());
     assert!(
-        matches!(lines.as_slice(), [problem, remedy] if problem.contains("there is 1.0.0") && remedy.contains("rustup")),
+        matches!(lines.as_slice(), [problem, remedy] if problem.contains("found: 1.0.0") && remedy.contains("rustup")),
         "{text}"
     );
 }

@@ -1,8 +1,12 @@
 #!/usr/bin/env python3
-"""Mutation tests for the cores of collections, streams and transactions: the crate's unit tests must catch each planted bug.
+"""Mutation tests for the cores (the pure state machines) of collections, streams and transactions.
 
-The simulation plants its bugs outside the cores (docs/simulation.md). Bugs inside a core cannot be planted that way, so this script
-patches a copy of the source tree. Arguments select bugs by a substring of their name. Exits non-zero if a mutant survives.
+Each mutant is the source code with one deliberately planted bug, which the unit tests of the affected crate
+must catch. The simulation (docs/simulation.md) also plants bugs, but only in the simulated environment around
+the cores. To plant a bug inside a core, this script patches a copy of the source tree.
+
+With arguments, the script tests only the bugs whose name contains one of them. It exits with a non-zero
+status if a mutant survives, that is, if no test fails.
 """
 
 import os
@@ -13,28 +17,28 @@ import subprocess
 import sys
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
-WORK = pathlib.Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target") / "mutants"
-TEST_SECONDS = 900
+WORK_DIR = pathlib.Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target") / "mutants"
+TEST_TIMEOUT_SECONDS = 900
 
 # Maps (crate, test filters) to a list of (bug name, file, original source, mutated source).
 BUGS = {
     ("storage", "elements superseded"): [
-        ("a late element ignores the register", "storage/src/elements.rs", "if version <= self.base {", "if false {"),
-        ("the compaction filter drops the newest head row", "storage/src/superseded.rs", "bytes()));\n                false", "bytes()));\n true"),
+        ("an element that arrives after a newer SET or DEL is kept", "storage/src/elements.rs", "if version <= self.base {", "if false {"),
+        ("the compaction filter drops a collection's newest metadata row", "storage/src/superseded.rs", "bytes()));\n                false", "bytes()));\n true"),
         ("a deletion also removes newer elements", "storage/src/elements.rs", "if self.newest <= base {", "if true {"),
         ("an old score stays in the score index", "storage/src/elements.rs", "by_score.remove(&ScoredMember(previous));", ""),
-        ("a summary counts superseded elements", "storage/src/read/large.rs", "if key.version <= self.base || ", "if "),
+        ("the summary of a large collection counts superseded elements", "storage/src/read/large.rs", "if key.version <= self.base || ", "if "),
         ("tombstone GC leaves older rows behind", "storage/src/store/purge.rs", "is_older\n                || deleted", "deleted"),
         ("the trim watermark of a stream is too high", "storage/src/elements/stream_trim.rs", "|id| id.raw <= up_to).collect", "|_| false).collect"),
     ],
     ("collections", "write_set::tests::a_pushed_element stream::tests::each"): [
         ("a trim watermark covers another actor's elements", "collections/src/write_set.rs", " && id.halves().1 == self.env.actor", ""),
-        ("all replica ranks share one last-delivered ID", "collections/src/stream/state.rs", "self.last_delivered_id.min(scanned_id)", "self.last_delivered_id"),
+        ("a consumer group uses one last-delivered ID for the entries of all primaries", "collections/src/stream/state.rs", "self.last_delivered_id.min(scanned_id)", "self.last_delivered_id"),
     ],
     ("cluster", "coordinator::tests::transactions coordinator::tests::recovery coordinator::locks"): [
         ("an intent is not persisted", "cluster/src/coordinator/transaction/participant.rs", "_ => Steps { logs_intent, logs_record, applies_rows },", "_ => Steps { logs_intent: false, logs_record, applies_rows },"),
-        ("recovery ignores earlier votes", "cluster/src/transaction/paxos.rs", "self.highest_vote.map_or(Decision::Abort, |vote| vote.decision)", "Decision::Abort"),
-        ("digests are not compared", "cluster/src/transaction/intent.rs", " && record.digest() == self.read_digest", ""),
+        ("transaction recovery ignores earlier votes", "cluster/src/transaction/paxos.rs", "self.highest_vote.map_or(Decision::Abort, |vote| vote.decision)", "Decision::Abort"),
+        ("a transaction is validated without comparing digests", "cluster/src/transaction/intent.rs", " && record.digest() == self.read_digest", ""),
         ("a younger transaction waits for an older one", "cluster/src/coordinator/locks.rs", "WaitPolicy::LowerPriority => others.all(|other| other >= rank)", "WaitPolicy::LowerPriority => true"),
     ],
 }  # fmt: skip
@@ -42,18 +46,18 @@ BUGS = {
 
 def main():
     """Tests each mutant, and returns the exit status."""
-    tree, survivors = WORK / "tree", 0
+    tree, survivors = WORK_DIR / "tree", 0
     shutil.rmtree(tree, ignore_errors=True)
     shutil.copytree(ROOT, tree, ignore=shutil.ignore_patterns(".git", "target", "compat"), copy_function=shutil.copy)
-    for tests, bugs in BUGS.items():
+    for (crate, filters), bugs in BUGS.items():
         for name, path, original, mutated in bugs:
-            if sys.argv[1:] and not any(part in name for part in sys.argv[1:]):
+            if sys.argv[1:] and not any(text in name for text in sys.argv[1:]):
                 continue
             source = (tree / path).read_text()
             if source.count(original) != 1:
                 sys.exit(f"{name}: {original!r} must occur exactly once in {path}")
             (tree / path).write_text(source.replace(original, mutated))
-            failed = failed_tests(tree, *tests)
+            failed = failed_tests(tree, crate, filters)
             (tree / path).write_text(source)
             survivors += not failed
             print(f"{name}: {'caught by ' + failed[0] if failed else 'SURVIVED'}", flush=True)
@@ -62,9 +66,11 @@ def main():
 
 def failed_tests(tree, crate, filters):
     """Runs the unit tests of `crate` that match `filters`, and returns the names of those that fail."""
-    environment = {"CARGO_TARGET_DIR": str(WORK), "CARGO_PROFILE_DEV_OPT_LEVEL": "0", "PROPTEST_MAX_SHRINK_ITERS": "0"}
+    environment = {"CARGO_TARGET_DIR": str(WORK_DIR), "CARGO_PROFILE_DEV_OPT_LEVEL": "0", "PROPTEST_MAX_SHRINK_ITERS": "0"}
     command = ["cargo", "test", "-p", f"gyre-{crate}", "--lib", "--", *filters.split()]
-    result = subprocess.run(command, cwd=tree, env=os.environ | environment, capture_output=True, text=True, timeout=TEST_SECONDS)
+    result = subprocess.run(
+        command, cwd=tree, env=os.environ | environment, capture_output=True, text=True, timeout=TEST_TIMEOUT_SECONDS
+    )
     if "test result" not in result.stdout:
         sys.exit(result.stderr[-3000:])
     return re.findall(r"^test (\S+) \.\.\. FAILED", result.stdout, re.MULTILINE)

@@ -1,11 +1,11 @@
 //! Project rules that neither Cargo nor clippy can check. Each violation is reported as `file:line: message`.
 //!
-//! - The cores (`protocol`, `storage` except for RocksDB, `cluster`) receive the time and all other inputs
-//!   from their caller. They use no task, socket, thread, clock, file, environment, randomness or printing.
-//!   Their tests are exempt.
-//! - Dependencies between crates point one way, and so do those between the modules within `src/` and
-//!   `cluster/`.
-//! - Every file starts with a module doc, has one concern (at most 600 lines), and contains no marker of
+//! - The cores (the sans-I/O code in the directories that [`CORES`] lists) are pure: they receive the time
+//!   and all other inputs from their caller. They use no task, socket, thread, clock, file, environment
+//!   variable or randomness, and print nothing. Their tests are exempt.
+//! - Dependencies between crates point one way, and so do those between the modules within `src/`, `cluster/`
+//!   and `protocol/`.
+//! - Every file starts with a module doc, has at most 600 lines, and contains no marker of
 //!   unfinished work.
 #![allow(
     clippy::unwrap_used,
@@ -18,10 +18,12 @@ use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Sources of the pure cores, and of the simulation, which must be a function of its seed.
+/// The source directories of the pure cores. The simulation follows the same rules, because a run must depend
+/// only on its random seed.
 const CORES: &[&str] =
     &["protocol/src", "storage/src", "rdb/src", "collections/src", "cluster/src", "tests/simulation/src"];
-/// The shells within those directories: they access the disk, or run seeds on threads and print the results.
+/// The files and directories within [`CORES`] that may perform I/O: the RocksDB engine, which accesses the
+/// disk, and the code that runs simulations on threads and prints the results.
 const SHELLS_IN_CORES: &[&str] = &[
     "storage/src/engine/rocks.rs",
     "storage/src/engine/rocks",
@@ -50,7 +52,7 @@ const LINES_MAX: usize = 600;
 /// Files that may exceed the line limit, each with its reason.
 const LONG_FILES: &[(&str, &str)] = &[];
 
-/// Identifiers that a core must not use in any position.
+/// Identifiers that must not appear anywhere in the code of a core, each with the message to report.
 const FORBIDDEN_NAMES: &[(&str, &str)] = &[
     ("tokio", "a core must not use async tasks"),
     ("Instant", "a core must receive the time as an argument"),
@@ -72,7 +74,8 @@ const FORBIDDEN_MODULES: &[(&str, &str)] = &[
     ("env", "a core must receive its settings as arguments"),
     ("process", "a core must not access the process"),
 ];
-/// For each crate, the text that its manifest must not contain.
+/// For each crate, the dependencies that it must not have, given as prefixes of lines in its `Cargo.toml`.
+/// Dev-dependencies are exempt.
 const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("protocol", &["gyre-storage", "gyre-cluster", "tokio", "rand ="]),
     ("storage", &["gyre-protocol", "gyre-cluster", "tokio"]),
@@ -106,7 +109,7 @@ fn server_modules_follow_the_dependency_order() {
         match (row(&dependent), row(&module)) {
             (Some(own_row), Some(dependency_row)) if dependency_row <= own_row => {}
             (Some(_), Some(_)) => violations.push(format!(
-                "{location}: {dependent} depends on {module}, which is later in ORDER: move the shared code down, or pass it as a value"
+                "{location}: {dependent} depends on {module}, which is later in ORDER: move the shared code to an earlier module, or pass it as a value"
             )),
             _ => violations.push(format!("{location}: {dependent} or {module} is missing from ORDER")),
         }
@@ -291,7 +294,7 @@ fn file_violations(text: &str, may_be_long: bool) -> Vec<(usize, String)> {
     found
 }
 
-/// Identifiers and `::` of a line, in order.
+/// The identifiers and `::` separators in `line`, in order.
 fn tokens(line: &str) -> Vec<String> {
     let mut tokens: Vec<String> = Vec::new();
     let mut rest = line;
@@ -310,7 +313,8 @@ fn tokens(line: &str) -> Vec<String> {
     tokens
 }
 
-/// `text` with all comments and the contents of all literals blanked. Line numbers are preserved.
+/// `text` with all comments, string literals and character literals replaced by spaces. Line numbers are
+/// preserved.
 fn without_comments_and_strings(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len());
@@ -369,7 +373,7 @@ fn raw_string_end(chars: &[char], from: usize) -> usize {
     (from + hashes + 2..chars.len()).find(is_end).map_or(chars.len(), |at| at + 1 + hashes)
 }
 
-/// The end of a character literal; `None` for a lifetime.
+/// The end of the character literal that starts at `at`, or `None` if the quote there starts a lifetime.
 fn char_literal_end(chars: &[char], at: usize) -> Option<usize> {
     let last = if chars.get(at + 1) == Some(&'\\') {
         (at + 3..chars.len()).find(|at| chars[*at] == '\'')?
@@ -379,7 +383,7 @@ fn char_literal_end(chars: &[char], at: usize) -> Option<usize> {
     (chars.get(last) == Some(&'\'')).then_some(last + 1)
 }
 
-/// `code` with the items under `#[cfg(test)]` blanked.
+/// `code` without the items under `#[cfg(test)]`. Line numbers are preserved.
 fn without_tests(code: &str) -> String {
     const TEST_ATTRIBUTE: &str = "#[cfg(test)]";
     let mut out = String::with_capacity(code.len());
@@ -431,8 +435,9 @@ fn is_test_file(file: &Path) -> bool {
     false
 }
 
-/// The checkout that the test runs in. If checkouts share a target directory, the binary may have been built
-/// from another one.
+/// The root of the checkout that the test runs in. The value of `CARGO_MANIFEST_DIR` at run time is preferred
+/// to the one at compile time: if checkouts share a target directory, the test binary may have been built
+/// from another checkout.
 fn root() -> PathBuf {
     env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")), PathBuf::from)
 }

@@ -23,7 +23,7 @@ def connect(port):
 
 
 def send_and_expect(connection, payload, expected):
-    """Sends `payload`, and raises unless the reply is exactly `expected`."""
+    """Sends `payload`, and raises an error unless the reply is exactly `expected`."""
     connection.sendall(payload)
     received = b""
     while len(received) < len(expected):
@@ -88,17 +88,20 @@ class Subscribers:
             for key, _ in selector.select(0.1):
                 self.received += len(key.fileobj.recv(READ_BYTES))
 
-    def wait_for(self, count):
-        """Waits until the connections have received `count` bytes in total."""
+    def wait_for(self, byte_count):
+        """Waits until the connections have received `byte_count` bytes in total."""
         deadline = time.monotonic() + TIMEOUT_SECONDS
-        while self.received < count:
+        while self.received < byte_count:
             if time.monotonic() > deadline:
-                raise RuntimeError(f"timed out after receiving {self.received} of {count} bytes")
+                raise RuntimeError(f"timed out after receiving {self.received} of {byte_count} bytes")
             time.sleep(0.001)
 
 
 def blocking_pop_latencies(port, count):
-    """Pushes `count` times to a client that is blocked in BRPOP. Returns the latency of each delivery in seconds."""
+    """Pushes `count` elements, one at a time, to a list on which another client is blocked in BRPOP.
+
+    Returns the latency of each delivery, in seconds.
+    """
     producer, consumer, latencies = connect(port), connect(port), []
     payload, expected = request("brpop", "handover", 0), b"*2\r\n$8\r\nhandover\r\n$1\r\nx\r\n"
     for _ in range(count):

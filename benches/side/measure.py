@@ -17,12 +17,14 @@ IDLE_CPU_FRACTION = 0.15
 
 
 def cpu_seconds(pids):
-    """Returns the total user and system time of `pids`. The clock ID is the one that clock_getcpuclockid(3) returns on Linux."""
+    """Returns the total user and system CPU time of the processes `pids`, in seconds."""
+    # `~pid << 3 | 2` is the ID of the process's CPU-time clock, as clock_getcpuclockid(3) computes it on
+    # Linux.
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
 def context_switches(pids):
-    """Voluntary and involuntary context switches of all live threads of `pids`."""
+    """Returns the number of voluntary and involuntary context switches of all live threads of `pids`."""
     total = 0
     for pid in pids:
         for path in glob.glob(f"/proc/{pid}/task/*/status"):
@@ -34,7 +36,7 @@ def context_switches(pids):
 
 
 def peak_bytes(pids):
-    """Sum of the peak resident sizes of `pids`."""
+    """Returns the sum of the peak resident memory sizes of `pids`."""
     peaks = [value for pid in pids for name, value in status(f"/proc/{pid}/status") if name == "VmHWM"]
     return sum(int(peak.split()[0]) * 1024 for peak in peaks)
 
@@ -58,11 +60,12 @@ def wait_idle(pids):
             return
 
 
-# The last index of each LRANGE test. redis-benchmark's built-in LRANGE tests first push one element per request, which would change the
-# list in every run, so we send plain LRANGE commands instead.
-RANGES = {"lrange_100": 99, "lrange_300": 299, "lrange_500": 449, "lrange_600": 599}
-# Tests with expensive requests send fewer of them.
-REQUEST_DIVISORS = dict.fromkeys(RANGES, 15) | dict.fromkeys(ycsb.WORKLOADS, 2) | {"mset": 5}
+# The last list index that each LRANGE test reads. (`lrange_500` reads 450 elements, as in older versions of
+# redis-benchmark.) redis-benchmark's built-in LRANGE tests first push one element per request, which would
+# change the list in every run, so we send plain LRANGE commands instead.
+LRANGE_LAST_INDEXES = {"lrange_100": 99, "lrange_300": 299, "lrange_500": 449, "lrange_600": 599}
+# For a test whose requests are expensive, the number of requests is divided by the value given here.
+REQUEST_DIVISORS = dict.fromkeys(LRANGE_LAST_INDEXES, 15) | dict.fromkeys(ycsb.WORKLOADS, 2) | {"mset": 5}
 
 
 def run(port, pids, test, pipeline, requests, keys, value_bytes, flags=()):
@@ -70,22 +73,26 @@ def run(port, pids, test, pipeline, requests, keys, value_bytes, flags=()):
     name = test.split()[0]
     requests //= REQUEST_DIVISORS.get(name, 1)
     if name in ycsb.WORKLOADS:
-        return mixed(port, pids, requests, pipeline, ycsb.WORKLOADS[name])
-    args = f"lrange mylist 0 {RANGES[name]}".split() if name in RANGES else ["-t", name]
+        return run_workload(port, pids, requests, pipeline, ycsb.WORKLOADS[name])
+    args = f"lrange mylist 0 {LRANGE_LAST_INDEXES[name]}".split() if name in LRANGE_LAST_INDEXES else ["-t", name]
     return benchmark(port, pids, requests, keys, [*flags, "-d", str(value_bytes), "-P", str(pipeline), *args])
 
 
-def mixed(port, pids, requests, pipeline, workload):
-    """Runs the commands of a workload concurrently. Reports the throughput of the slowest command, and the highest latencies."""
-    def part(share, command):
+def run_workload(port, pids, requests, pipeline, workload):
+    """Runs a YCSB workload, with one concurrent redis-benchmark process for each of its commands.
+
+    Each command's throughput and costs are scaled by its share of the requests, to give an estimate for the
+    whole workload. Returns the lowest estimate of the throughput, and the highest latencies and costs.
+    """
+    def run_command(share, command):
         args = ["-P", str(pipeline), *command]
         run = benchmark(port, pids, round(requests * share), ycsb.RECORDS, args, math.ceil(CLIENTS * share))
         costs = {name: value * share for name, value in run.items() if name.endswith("per_million")}
         return run | costs | {"rps": run["rps"] / share}
 
     with ThreadPoolExecutor() as pool:
-        parts = list(pool.map(part, *zip(*workload)))
-    return {name: (min if name == "rps" else max)(part[name] for part in parts) for name in parts[0]}
+        results = list(pool.map(run_command, *zip(*workload)))
+    return {name: (min if name == "rps" else max)(result[name] for result in results) for name in results[0]}
 
 
 def benchmark(port, pids, requests, keys, args, clients=CLIENTS):

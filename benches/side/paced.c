@@ -3,9 +3,12 @@
 //
 //   paced RATE REQUESTS KEYS REQUEST PORT...
 //
-// REQUEST is a RESP command, in which each __rand_int__ is replaced by a random number below KEYS. Values in replies must not contain a line
-// break, or begin with `$`, `*` or `-`.
-// Prints p50, p99 and p99.9 in milliseconds.
+// Sends the RESP command REQUEST a total of REQUESTS times, at RATE requests per second, over connections
+// that are spread across the given ports. Each `__rand_int__` in REQUEST is replaced by a random number below
+// KEYS. Replies are parsed line by line, so a value in a reply must not contain a line break, and must not
+// begin with `$`, `*` or `-`.
+//
+// Prints the p50, p99 and p99.9 latencies in milliseconds.
 
 #include <arpa/inet.h>
 #include <err.h>
@@ -19,13 +22,15 @@
 #include <time.h>
 #include <unistd.h>
 
+// `TIMER` identifies the timer in epoll events, in which a client is identified by its index. `TICK_NS` is
+// the interval of the timer. `DIGITS` is the length of `__rand_int__`, and of the number that replaces it.
 enum { CLIENTS = 48, TIMER = CLIENTS, TICK_NS = 200000, DIGITS = 12 };
 
 static struct client {
   int socket;
   long awaited;  // Sequence number of the oldest request without a reply.
-  long lines;    // Lines of that reply that are still expected, as far as it has been parsed.
-  size_t column;
+  long lines;    // Number of lines still expected for that reply. Each array or bulk header adds to it.
+  size_t column; // Number of bytes of the current line that are stored in `line`.
   char line[80];
 } clients[CLIENTS];
 
@@ -38,6 +43,7 @@ static int64_t now(void) {
   return time.tv_sec * 1000000000LL + time.tv_nsec;
 }
 
+// The time at which request number `request` is due to be sent, rounded down to a tick of the timer.
 static int64_t scheduled_ns(long request) { return start_ns + request * (1000000000LL / TICK_NS) / rate * TICK_NS; }
 
 static void receive(struct client *client) {

@@ -27,7 +27,7 @@ COMMANDS = {
 
 @functools.cache
 def build_client():
-    """Compiles paced.c once. Returns the temporary directory with the binary, which is deleted at exit."""
+    """Compiles paced.c once, into a temporary directory that is deleted at exit. Returns that directory."""
     directory = tempfile.TemporaryDirectory(prefix="gyre-bench-")
     source = os.path.join(os.path.dirname(__file__), "paced.c")
     subprocess.run(["cc", "-O2", "-Wall", "-o", os.path.join(directory.name, "paced"), source], check=True)

@@ -10,7 +10,11 @@ COLORS = ("#8a8f98", "#555a63", "#2f6fb3", "#d9822b", "#5a9e6f", "#9a5fb4", "#b8
 
 
 def summarize(rounds, systems, cases):
-    """Returns one entry per case and system, with the medians of all rounds and the throughput relative to the faster reference server."""
+    """Returns one entry for each system and case. A case is a pair of a test and a pipeline depth.
+
+    An entry has the medians over all rounds, and a "ratio": its throughput divided by that of the faster
+    reference server (Redis or Valkey).
+    """
     summary = []
     for test, pipeline in cases:
         entries = []
@@ -40,9 +44,9 @@ def table(summary, titles, peaks):
             f"{entry['context_switches_per_million']:,.0f}",
         ])  # fmt: skip
     widths = [max(len(row[column]) for row in rows) for column in range(len(head))]
-    left = {0, 2}
+    left_aligned = {0, 2}
     lines = [
-        "  ".join(cell.ljust(w) if i in left else cell.rjust(w) for i, (cell, w) in enumerate(zip(row, widths)))
+        "  ".join(cell.ljust(w) if i in left_aligned else cell.rjust(w) for i, (cell, w) in enumerate(zip(row, widths)))
         for row in rows
     ]
     lines.insert(1, "  ".join("-" * width for width in widths))
@@ -66,7 +70,10 @@ def markdown(rows):
 
 
 def chart(summary, titles, subtitle):
-    """Renders throughput by case and system as an SVG bar chart, with the ratio above each bar."""
+    """Renders throughput by case and system as an SVG bar chart.
+
+    A bar is labeled with its ratio to the faster reference server, unless it belongs to a reference server.
+    """
     cases = list(dict.fromkeys((entry["test"], entry["pipeline"]) for entry in summary))
     systems = list(dict.fromkeys(entry["system"] for entry in summary))
     panels = list(dict.fromkeys(pipeline for _, pipeline in cases))
@@ -75,20 +82,20 @@ def chart(summary, titles, subtitle):
     tests = list(dict.fromkeys(test for test, _ in cases))
     width = max(left + group * len(tests) + 20, 560)
     top = 64 + 18 * len(systems)
-    parts = [text(12, 24, "redis-benchmark: operations per second", 15, "bold"), text(12, 42, subtitle, 11)]
+    parts = [svg_text(12, 24, "redis-benchmark: operations per second", 15, "bold"), svg_text(12, 42, subtitle, 11)]
     for index, system in enumerate(systems):
         y = 58 + 18 * index
         parts.append(f'<rect x="12" y="{y}" width="12" height="12" fill="{COLORS[index % len(COLORS)]}"/>')
-        parts.append(text(30, y + 10, titles[system], 12))
+        parts.append(svg_text(30, y + 10, titles[system], 12))
     for number, pipeline in enumerate(panels):
         base = top + panel_height * number + height + 40
         entries = [entry for entry in summary if entry["pipeline"] == pipeline]
         highest = max(entry["rps"] for entry in entries)
-        parts.append(text(12, base - height - 14, f"P={pipeline}", 13, "bold"))
+        parts.append(svg_text(12, base - height - 14, f"P={pipeline}", 13, "bold"))
         for step in range(5):
             y = base - height * step / 4
             parts.append(f'<path d="M{left - 6} {y:.1f}H{width - 14}" stroke="#ddd"/>')
-            parts.append(text(left - 10, y + 4, f"{highest * step / 4 / 1000:.0f} k", 11, anchor="end"))
+            parts.append(svg_text(left - 10, y + 4, f"{highest * step / 4 / 1000:.0f} k", 11, anchor="end"))
         for entry in entries:
             test_index, index = tests.index(entry["test"]), systems.index(entry["system"])
             bar_height = height * entry["rps"] / highest
@@ -97,15 +104,15 @@ def chart(summary, titles, subtitle):
             box = f'x="{x}" y="{base - bar_height:.1f}" width="{bar - 4}" height="{bar_height:.1f}"'
             parts.append(f'<rect {box} fill="{color}"/>')
             if entry["ratio"] is not None and entry["system"] not in REFERENCES:
-                parts.append(text(x + bar / 2 - 2, base - bar_height - 4, f"{entry['ratio']:.2f}", 11, anchor="middle"))
+                parts.append(svg_text(x + bar / 2 - 2, base - bar_height - 4, f"{entry['ratio']:.2f}", 11, anchor="middle"))
         for test_index, test in enumerate(tests):
-            parts.append(text(left + group * test_index, base + 16, test.upper(), 12))
+            parts.append(svg_text(left + group * test_index, base + 16, test.upper(), 12))
     total_height = top + panel_height * len(panels) + 10
     frame = f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{total_height}" font-family="sans-serif">'
     return "\n".join([frame, f'<rect width="{width}" height="{total_height}" fill="white"/>', *parts, "</svg>", ""])
 
 
-def text(x, y, content, size, weight="normal", anchor="start"):
+def svg_text(x, y, content, size, weight="normal", anchor="start"):
     """Returns an SVG text element."""
     style = f'font-size="{size}" font-weight="{weight}" text-anchor="{anchor}"'
     return f'<text x="{x:.1f}" y="{y:.1f}" {style}>{escape(content)}</text>'

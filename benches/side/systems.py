@@ -87,7 +87,10 @@ class Valkey(Redis):
 
 
 class Kvrocks(Redis):
-    """Kvrocks, which also stores data in RocksDB, with the same cache sizes as `Large`. Its write-ahead log is not synced."""
+    """Kvrocks, a Redis-compatible server that stores its data in RocksDB, as Gyre does.
+
+    It gets the same cache sizes as the Gyre configuration `Large` below. Its write-ahead log is not synced.
+    """
 
     name, title = "kvrocks", "Kvrocks, data 10 x caches"
     program, package = "kvrocks", "kvrocks=2.14.0"
@@ -133,7 +136,7 @@ class One(Gyre):
     flags = ("--replication-factor", "1", "--workers", "0")
 
 
-class Secure(One):
+class Tls(One):
     """A single node that is benchmarked over TLS. Keys are loaded through the plaintext port."""
 
     name, title = "tls", "Gyre, 1 node, TLS"
@@ -150,7 +153,7 @@ class Secure(One):
 
 
 class Small(One):
-    """A single node with less than 1.5 times the memory that Redis needs for a million keys."""
+    """A single node whose memory is limited to less than 1.5 times what Redis needs for a million keys."""
 
     name, title = "small", "Gyre, 1 node, memory 360mb"
     flags = (*One.flags, "--memory", "360mb")
@@ -168,7 +171,8 @@ class Large(One):
 class Three(Gyre):
     """Three local nodes with replication factor 3, at QUORUM (the default level).
 
-    Each node has one worker, because the three share the cores that one node would have to itself in production.
+    Each node has only one worker, because the three nodes share the CPU cores of one machine. In production,
+    each node would have its own machine.
     """
 
     name, title = "three", "Gyre, 3 nodes, RF 3, QUORUM"
@@ -176,14 +180,16 @@ class Three(Gyre):
     flags = ("--workers", "1")
 
 
-SYSTEMS = {system.name: system for system in (Redis, Valkey, Kvrocks, One, Secure, Small, Large, Three)}
-AVAILABLE = [kind.name for kind in (Valkey, Kvrocks) if shutil.which("micromamba") or shutil.which(kind.program)]
-REFERENCES = ("redis", "valkey") if "valkey" in AVAILABLE else ("redis",)
-DEFAULT_SYSTEMS = ("redis", *AVAILABLE, "one", "tls", "small", "large", "three")
+SYSTEMS = {system.name: system for system in (Redis, Valkey, Kvrocks, One, Tls, Small, Large, Three)}
+# Valkey and Kvrocks are measured by default only if they are installed, or micromamba can install them.
+AVAILABLE_OPTIONAL_SERVERS = [kind.name for kind in (Valkey, Kvrocks) if shutil.which("micromamba") or shutil.which(kind.program)]
+# The reference servers. Throughput ratios are relative to the faster of them.
+REFERENCES = ("redis", "valkey") if "valkey" in AVAILABLE_OPTIONAL_SERVERS else ("redis",)
+DEFAULT_SYSTEMS = ("redis", *AVAILABLE_OPTIONAL_SERVERS, "one", "tls", "small", "large", "three")
 
 
 def load(port, keys, value_bytes):
-    """Sets every key that redis-benchmark -r `keys` may request, so that each GET hits."""
+    """Sets every key that `redis-benchmark -r <keys>` may request, so that every GET finds its key."""
     value = b"x" * value_bytes
     with socket.create_connection(("127.0.0.1", port), LOAD_TIMEOUT_SECONDS) as connection:
         connection.settimeout(LOAD_TIMEOUT_SECONDS)
@@ -203,9 +209,9 @@ def expect_oks(connection, count):
     expected = b"+OK\r\n" * count
     received = b""
     while len(received) < len(expected):
-        part = connection.recv(65536)
-        if not part:
+        chunk = connection.recv(65536)
+        if not chunk:
             raise RuntimeError("the server closed the connection while keys were being loaded")
-        received += part
+        received += chunk
         if not expected.startswith(received):
             raise RuntimeError(f"a key could not be loaded: {received[-200:]!r}")

@@ -1,8 +1,11 @@
-"""The workloads of YCSB (Cooper et al., 2010), in the commands of its Redis binding.
+"""The workloads of YCSB, the Yahoo! Cloud Serving Benchmark (Cooper et al., 2010).
 
-A record is a hash of ten fields of 100 bytes. An insert is HMSET and ZADD to an index, a read HGETALL, an update HMSET
-of one field. Deviations: redis-benchmark is the client, so keys are uniform and not Zipfian, and each command uses
-separate connections.
+The commands are those that YCSB's Redis binding sends. A YCSB record is a hash with ten fields of 100 bytes
+each. An insert is an HMSET of the record plus a ZADD to an index. A read is an HGETALL, and an update is an
+HMSET of one field.
+
+Because redis-benchmark is the client, there are two differences from YCSB: keys are chosen from a uniform
+distribution instead of a Zipfian one, and each command of a workload is sent over its own connections.
 """
 
 from . import client
@@ -19,11 +22,13 @@ WORKLOADS = {
     "ycsb_b": [(0.95, READ), (0.05, UPDATE)],
     "ycsb_c": [(1.0, READ)],
 }
-"""For each workload, a list of (share, command). The share applies to both requests and connections."""
+"""For each workload, a list of (share, command). The share is the command's fraction of the workload's
+requests, and also of its connections.
+"""
 
 
 def load(port):
-    """Writes every record, so that each read hits."""
+    """Writes every record, so that every read finds its record."""
     with client.connect(port) as connection:
         for first in range(0, RECORDS, 100):
             requests = (client.request("hmset", f"user:{number:012}", *FIELDS) for number in range(first, first + 100))

@@ -1,9 +1,15 @@
-//! Produces the gossip figures of docs/performance.md by simulation.
+//! Simulates gossip to produce the measurements that `docs/performance.md` reports.
 //!
-//! `cargo run --release -p gyre-cluster --example gossip_figures -- NODES [PART…]` prints one line for each
-//! part: `loss`, `spread` (propagation of state changes), `crash` and `threshold`. The default is every part
-//! except `threshold`. `loss:PERCENT:SECONDS` measures one loss rate for the given duration. The seeds are 1,
-//! 2, … and are printed.
+//! `cargo run --release -p gyre-cluster --example gossip_figures -- NODES [MEASUREMENT…]` prints the results
+//! of the named measurements. By default it runs all of them except `threshold`.
+//!
+//! - `loss`: the traffic, and the number of *false suspicions* (live nodes that are marked as down), at
+//!   several rates of message loss. `loss:PERCENT:SECONDS` measures one loss rate for the given duration.
+//! - `spread`: how long a change to one node's state takes to reach the other nodes.
+//! - `crash`: how long the other nodes take to detect a crash.
+//! - `threshold`: false suspicions and crash detection times for several thresholds of the failure detector.
+//!
+//! The simulated clusters use the random seeds 1, 2, and so on. The output names the seeds that were used.
 
 #![expect(
     clippy::indexing_slicing,
@@ -25,7 +31,7 @@ use world::World;
 /// Simulation parameters for one cluster size.
 struct Scenario {
     nodes: usize,
-    /// Number of simulated clusters, with seeds starting at 1.
+    /// Number of simulated clusters, each with its own random seed, starting at 1.
     clusters: u64,
     /// Warm-up time before measuring, in seconds.
     warmup_s: u64,
@@ -33,9 +39,10 @@ struct Scenario {
     loss_percents: Vec<u64>,
     /// Run time at each loss rate, in seconds.
     loss_s: u64,
-    /// Lossless run time afterward, in seconds, to let the mean heartbeat intervals return to normal.
+    /// Run time without message loss after the last loss rate, in seconds. It lets the failure detectors'
+    /// mean heartbeat intervals return to normal.
     settle_s: u64,
-    /// Number of state changes traced in each cluster.
+    /// Number of state changes whose propagation is measured in each cluster.
     changes: usize,
     /// Time allowed for each change to reach all nodes, in seconds.
     change_s: u64,
@@ -75,7 +82,8 @@ impl Scenario {
         world
     }
 
-    /// Runs `measure` on `first`, then on a warmed-up cluster for each remaining seed.
+    /// Runs `measure` on `first`, the cluster with random seed 1, and then on a new, warmed-up cluster for
+    /// each remaining seed.
     fn for_each_cluster(&self, first: &mut World, mut measure: impl FnMut(&mut World)) {
         measure(first);
         (2..=self.clusters)
@@ -140,13 +148,14 @@ fn measure_loss(scenario: &Scenario, world: &mut World) {
             world.longest_message_bytes,
             real_s * 1e6 / (scenario.loss_s as f64 * scenario.nodes as f64),
         );
-        println!("  current phi of all pairs: {}", summarize(phi_values(world)));
+        println!("  current phi values of the sampled nodes: {}", summarize(phi_values(world)));
     }
     world.loss_per_mille = 0;
     world.run_for(scenario.settle_s * 1_000);
 }
 
-/// Current phi values, for a sample of observers.
+/// The phi values (the failure detector's levels of suspicion) that a sample of the nodes currently have for
+/// their peers.
 fn phi_values(world: &World) -> Vec<f64> {
     let step = (world.count() / 100).max(1);
     let observers = (0..world.count()).step_by(step);
@@ -157,7 +166,8 @@ fn phi_values(world: &World) -> Vec<f64> {
         .collect()
 }
 
-/// Measures the gossip rounds needed for a change to reach all nodes, without message loss.
+/// Measures the number of gossip rounds needed for a state change to reach all nodes, without message loss. A
+/// round takes one second.
 fn spread(scenario: &Scenario, first: &mut World) {
     let (mut to_half, mut to_all) = (Vec::new(), Vec::new());
     scenario.for_each_cluster(first, |world| {
@@ -243,7 +253,7 @@ fn compare_thresholds(scenario: &Scenario) {
     }
 }
 
-/// Mean, median, 99th percentile and maximum.
+/// Formats the mean, median, 99th percentile and maximum of `values`.
 fn summarize(mut values: Vec<f64>) -> String {
     if values.is_empty() {
         return "none".into();

@@ -1,9 +1,10 @@
 //! Measures the bytes and rows that an anti-entropy session transfers between two nodes of a million keys
-//! each, using real stores and cores but no network.
+//! each, using real stores and the real `Repair` state machine, but no network.
 //!
-//! The measurements validate a cost model, which is then extrapolated to a billion keys. A million keys in
-//! sixteen slots stand for a billion keys in all slots, because the number of keys per slot is about the
-//! same. `docs/performance.md` has the table.
+//! The measurements validate a cost model, which is then extrapolated to a billion keys. One of the
+//! measurements puts the million keys into only sixteen slots. It serves as a sample of a node with a billion
+//! keys in all 16,384 slots, because the number of keys per slot is about the same. `docs/performance.md`
+//! shows the results.
 //!
 //!     cargo run --release -p gyre-cluster --example repair_figures [KEYS]
 #![allow(
@@ -29,7 +30,8 @@ use gyre_storage::{Body, Cell, Hlc, KeyRef, Row, SlotSet, Store, Version};
 
 const VALUE: [u8; 64] = [7; 64];
 const SLOTS: f64 = 16_384.0;
-/// Number of slots in the sample of a larger node: [`sampled_key`] uses four bits.
+/// Number of slots that serve as a sample of a node with a billion keys. [`sampled_key`] derives a four-bit
+/// hash tag for each key, which gives this many slots.
 const SAMPLE_SLOTS: u64 = 16;
 /// Maximum relative error of the model.
 const MODEL_ERROR_MAX: f64 = 0.15;
@@ -153,9 +155,10 @@ fn key(number: u64) -> String {
     format!("user:{number:012}")
 }
 
-/// A key of the same length as [`key`], confined to a few slots by a hash tag.
+/// A key of the same length as those from [`key`], with a hash tag that places it in one of the
+/// [`SAMPLE_SLOTS`] sampled slots.
 fn sampled_key(number: u64) -> String {
-    // Hash the number, so that evenly spaced keys cover all sampled slots.
+    // Hash the number, so that keys with evenly spaced numbers still cover all sampled slots.
     let tag = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60;
     format!("{{{tag:03}}}{number:012}")
 }
@@ -167,36 +170,42 @@ fn sampled_slots() -> SlotSet {
     slots
 }
 
-/// Model parameters of a session, other than its key counts.
+/// The model's parameters that describe how a session divides up the keys.
 #[derive(Clone, Copy)]
 struct SessionShape {
-    /// Number of ring portions that are compared independently.
+    /// Number of *portions*: the groups of slots that the session compares one after another.
     portions: f64,
-    /// Number of keys in each range at the start of a portion's comparison.
+    /// Number of keys in each of the ranges whose digests are compared first, before any range is split.
     keys_per_range: f64,
 }
 
 /// The model parameters for `keys` keys spread over all slots.
 fn shape(keys: f64) -> SessionShape {
     let per_slot = keys / SLOTS;
-    // A portion has 65,536 keys, but at least one slot and at most 4,096. The first has 256 slots.
+    // A portion has as many slots as hold about 65,536 keys, but at least one slot and at most 4,096 slots.
+    // The first portion of a session has 256 slots.
     let slots = (65_536.0 / per_slot).floor().clamp(1.0, 4_096.0);
     let first_portion_slots = 256.0f64;
     let portions = 1.0 + ((SLOTS - first_portion_slots) / slots).ceil();
     SessionShape { portions, keys_per_range: (per_slot * slots).min(keys) }
 }
 
-/// Predicted bytes, including framing, of a session over `keys` keys of which `differing_keys`, evenly
-/// scattered, differ.
+/// Predicts the bytes that a session transfers, including framing. The nodes hold `keys` keys, of which
+/// `differing_keys` differ between them. The differing keys are assumed to be evenly distributed.
+///
+/// The numbers that are added up below are the encoded sizes of messages and their fields, in bytes.
 fn predicted_bytes(
     keys: f64,
     differing_keys: f64,
     SessionShape { portions, mut keys_per_range }: SessionShape,
 ) -> f64 {
-    // The request, the reply, and the notification that the portion is verified.
+    // Three messages per portion: the request for its digest, the reply, and the notification that the
+    // portion is verified.
     let mut bytes = portions * (13.0 + 36.0 + 23.0 + 3.0 * FRAME_BYTES as f64);
     let differing_fraction = differing_keys / keys;
     let difference_probability = |keys: f64| 1.0 - (1.0 - differing_fraction).powf(keys);
+    // Each range that differs is split, and the digests of its subranges are sent, until the ranges are
+    // small.
     while keys_per_range > 8.0 {
         let parts = (keys_per_range / 4.0).floor().clamp(2.0, 16.0);
         let ranges = keys / keys_per_range * difference_probability(keys_per_range);
@@ -204,11 +213,13 @@ fn predicted_bytes(
         bytes += ranges * (7.0 + parts * (8.0 + count_bytes));
         keys_per_range /= parts;
     }
-    // The key listing of a differing range: one differing key plus the average number of others.
+    // For each small range that differs, the peer lists its keys: the differing key, plus the average number
+    // of keys in a range.
     bytes += keys / keys_per_range
         * difference_probability(keys_per_range)
         * (5.0 + 2.0 + 32.0 * (keys_per_range + 1.0));
-    // The request for a record, the record with its key and value, and its share of the message overhead.
+    // For each differing key: the request for its record, the record with the key and value, and the record's
+    // share of the message overhead.
     let record = 1.0 + 1.0 + 17.0 + 1.0 + 19.0 + VALUE.len() as f64;
     bytes + differing_keys * (7.0 + 8.0 + record + 1.0)
 }
@@ -227,8 +238,8 @@ fn main() {
     println!("{keys} keys on all slots");
     measure(keys, key, &SlotSet::all(), shape(keys as f64));
     println!("\n{keys} keys in {SAMPLE_SLOTS} slots");
-    // The slots are not adjacent, so each is a separate range. The first session reveals the number of
-    // portions.
+    // The slots are not adjacent, so each is a separate range. The number of portions is left at zero here:
+    // `measure` derives it from the number of messages in the first session.
     let sample = SessionShape { portions: 0.0, keys_per_range: keys as f64 / SAMPLE_SLOTS as f64 };
     measure(keys, sampled_key, &sampled_slots(), sample);
     println!("\n| differing keys of 1,000,000,000 | predicted bytes | per differing row |");

@@ -1,8 +1,10 @@
 //! The actor ID under which a process writes its counter and sibling cells.
 //!
-//! Each row of such a cell is computed from the previous one, so a node keeps every record that has a cell of
-//! its current actor, even for a key that it does not own. Such a record delays tombstone GC. To release the
-//! record, the node rotates the ID: later writes start new cells, and the record is no longer needed.
+//! Each new row of such a cell is computed from the cell's previous row. A node must therefore keep every
+//! record that has a cell of its current actor, even if the node is not a replica of that key. A record that
+//! is kept outside its replicas delays tombstone GC. To be able to delete the record, the node *rotates* its
+//! actor ID, that is, switches to a new ID without restarting. Later writes then start new cells, so the
+//! record is no longer needed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,26 +22,28 @@ impl Actor {
         Actor(Arc::new(AtomicU64::new(first)))
     }
 
-    /// The ID for the next row. Call it after reading the record that the row is computed from.
+    /// The ID for the next row. Call it after reading the record that the row is computed from. An ID
+    /// obtained earlier might have been rotated in the meantime, and the record with that ID's cell deleted.
     #[must_use]
     pub fn current(&self) -> u64 {
         self.0.load(Ordering::SeqCst)
     }
 
-    /// The part of the ID that identifies the process, which rotation preserves.
+    /// The bits of the ID that identify the process. Rotation does not change them.
     #[must_use]
     pub fn process(&self) -> u64 {
         self.current() % ACTOR_ROTATION
     }
 
-    /// Switches to an unused ID. [`gyre_storage::is_same_process`] holds for the old and the new one.
+    /// Switches to an unused ID. [`gyre_storage::is_same_process`] returns true for the old ID and the new
+    /// ID.
     pub fn rotate(&self) {
         self.0.fetch_add(ACTOR_ROTATION, Ordering::SeqCst);
     }
 }
 
-/// Whether `record` has a live counter cell, or a sibling version vector entry, of an actor for which
-/// `is_own` holds.
+/// Whether `record` has a cell of an actor for which `is_own` returns true. That is either a counter cell
+/// that no `SET` or `DEL` has superseded, or an entry in the version vector of the record's siblings.
 ///
 /// A sibling cell counts even if another cell supersedes it, because its actor's next row is still computed
 /// from it.

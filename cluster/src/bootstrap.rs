@@ -1,48 +1,55 @@
-//! Cluster bootstrap: how fresh nodes form exactly one cluster.
+//! Cluster bootstrap: how new nodes form exactly one cluster.
 //!
 //! A node without seeds forms a single-node cluster. A node with a persisted topology already belongs to a
-//! cluster and never bootstraps. A node without one is *fresh*. A fresh node with seeds is either admitted to
-//! the cluster of a reachable node, or bootstraps one together with the other fresh nodes:
+//! cluster and never bootstraps. A node without a persisted topology is *fresh*. A fresh node with seeds is
+//! either admitted to the cluster of a reachable node, or forms a new cluster together with the other fresh
+//! nodes:
 //!
 //! 1. Fresh nodes periodically exchange their [`BootstrapStatus`]. From the statuses each node computes its
-//!    *core*, the transitive closure of the seed relation: itself, its seeds, their seeds, and so on. No
-//!    cluster forms while any core node is unresponsive or reports an unreachable seed.
-//! 2. Once the core has been complete and stable for a while, the core node with the lowest ID proposes a
-//!    cluster, provided that every core node's seeds lead back to it. The proposer requests a [`Promise`]
-//!    from the core and from all other fresh nodes that it can reach.
-//! 3. A node promises one attempt at a time, and persists the promise before replying. The promise is
-//!    released only when the proposer reports that the attempt has ended
-//!    ([`BootstrapStatus::aborted_attempts`]), when the proposer restarts, still fresh, with a new
-//!    incarnation, or when the node finds an existing cluster.
-//! 4. When the whole core has promised, and the other nodes have promised or timed out, the proposer persists
-//!    the topology. That write is the commit point that creates the cluster. The proposer then sends the
-//!    topology to all participants, and members send it to any of them that later reports being fresh.
+//!    *required nodes*: itself, its seeds, their seeds, and so on (its *transitive seeds*). No cluster forms
+//!    while any required node is unresponsive or reports an unreachable seed. All other fresh nodes that the
+//!    node can reach are its *optional nodes*.
+//! 2. Once all required nodes have been present for a while, the one with the lowest ID proposes a cluster,
+//!    provided that it is itself a transitive seed of all the others. This *proposer* starts an *attempt*: it
+//!    asks the required and the optional nodes for a [`Promise`] not to form any other cluster.
+//! 3. A node gives its promise to only one attempt at a time, and persists the promise before replying. The
+//!    promise is released only when the proposer reports that the attempt has ended
+//!    ([`BootstrapStatus::aborted_attempts`]), when the proposer has restarted and is still fresh (its status
+//!    then has a higher incarnation number), or when the node finds an existing cluster.
+//! 4. When all required nodes have promised, and the optional nodes have promised or timed out, the proposer
+//!    persists the topology. That write is the commit point that creates the cluster. The proposer then sends
+//!    the topology to all nodes that promised. If one of them misses that message and keeps sending statuses,
+//!    any member replies with the topology.
 //!
-//! This is two-phase commit (Gray 1978) with presumed abort (Mohan and Lindsay 1983): the coordinator forgets
-//! its undecided attempts when it restarts. The protocol blocks while the proposer is down between promise
-//! and outcome. That costs nothing, because the proposer is a transitive seed of every core node, and no
-//! cluster may form while such a node is unreachable anyway.
+//! This is two-phase commit (Gray 1978) with presumed abort (Mohan and Lindsay 1983): the proposer forgets
+//! its undecided attempts when it restarts. The protocol blocks if the proposer goes down after it has
+//! received promises and before it has announced the outcome. That causes no additional delay: the proposer
+//! is a transitive seed of every required node, and a node may not form a cluster anyway while one of its
+//! transitive seeds is unreachable.
 //!
 //! # Why only one cluster forms
-//! The nodes that promised include a set that is closed under the seed relation. If any two such sets
-//! intersect, a second cluster would need a node to promise both. They intersect if any two seed lists do, or
-//! if all lists lead to one strongly connected group of nodes, as with a shared list, a chain or a cycle.
-//! Seed lists may change across restarts, provided that the condition holds for the old and new lists
-//! together.
+//! A cluster forms only with the promises of all of its proposer's required nodes. If two proposers have a
+//! required node in common, they cannot both succeed, because that node promises only one of them. Any two
+//! proposers have such a node in common if every two seed lists overlap, or if there is a node that all other
+//! nodes have as a transitive seed. This is the case, for example, if all nodes use the same seed list, or if
+//! the seeds form a chain or a cycle. Seed lists may change across restarts, provided that this condition
+//! holds for the old and new lists together.
 //!
-//! No protocol can do better: if two groups of nodes name only themselves, the group that starts first cannot
-//! know of the other. For the same reason, a node whose only seed is itself forms a second cluster after
-//! losing its disk, unless a member of the first reaches it in time. Configure more than one seed.
+//! No protocol can do without such a condition: if each of two groups of nodes lists only its own nodes as
+//! seeds, the group that starts first cannot know that the other exists. For the same reason, a node whose
+//! only seed is itself forms a second cluster after losing its disk, unless a member of the first cluster
+//! reaches it in time. Operators should therefore configure more than one seed.
 //!
 //! # Rejoining after disk loss
 //! A node that lost its disk returns under its old ID if the operator has configured that ID. A member sends
-//! it the topology, which lists it as owning data that it does not have. The node reclaims its membership
-//! with an incarnation higher than the recorded one ([`Topology::admit`]), and [`BootstrapEffect::Join`] then
-//! reports that its disk was lost. Under a different ID it is simply a new node.
+//! it the topology, which lists the node as an owner although its disk is empty. The node reclaims its
+//! membership with an incarnation number higher than the one in the topology ([`Topology::admit`]), and
+//! [`BootstrapEffect::Join`] then reports that its disk was lost. A node that returns under a different ID is
+//! simply a new node.
 //!
-//! If a proposer and its disk are lost permanently, a promise to it stays binding until the operator removes
-//! the promising node's data directory, which holds nothing else yet. [`WaitReason::Promise`] names the
-//! proposer for the log.
+//! If a proposer and its disk are lost permanently, a promise to that proposer stays binding until the
+//! operator removes the promising node's data directory, which holds nothing else yet. The promising node
+//! logs which proposer it is waiting for ([`WaitReason::Promise`]).
 
 mod admission;
 mod api;
@@ -66,7 +73,7 @@ use crate::topology::{Endpoint, Member, MemberState, Topology};
 
 /// Interval at which statuses and unanswered proposals are resent, in milliseconds.
 pub const STATUS_INTERVAL_MS: u64 = 250;
-/// Minimum interval between two statuses, in milliseconds.
+/// Minimum interval between two statuses, in milliseconds. It applies when there is a change to report.
 const STATUS_INTERVAL_MS_MIN: u64 = 20;
 /// How long a node counts as reachable after its last status, in milliseconds.
 pub const REACHABLE_MS: u64 = 2_000;
@@ -80,29 +87,33 @@ pub struct Bootstrap {
     /// The promise that binds this node.
     promise: Option<Promise>,
     attempt: Option<Attempt>,
-    /// Number of attempts that this incarnation has started. All but the current one have ended.
+    /// Number of attempts that this node has made since it started. All but the current one have ended.
     attempts: u64,
+    /// The earliest time at which the next attempt may start.
     retry_at: MonoMicros,
-    /// Nodes outside the core that had promised another proposer, each with the time until which it is not
-    /// invited again.
+    /// Optional nodes that replied that they had promised another proposer. Each is left out of new attempts
+    /// until the given time.
     skipped_until: BTreeMap<NodeId, MonoMicros>,
     settling: Settling,
+    /// Sequence number of the last status that this node sent.
     seq: u64,
     status_sent_at: Option<MonoMicros>,
     /// Whether the last status sent is out of date.
     is_status_stale: bool,
     is_done: bool,
-    /// Whether the node has lost its disk and is reclaiming its membership under the incarnation now in
-    /// `options`.
+    /// Whether the node has lost its disk and is reclaiming its membership under the new incarnation number
+    /// that has been stored in `options.member`.
     is_rejoining: bool,
     /// Makes this node propose even if it does not have the lowest ID. The simulation uses this to create
-    /// competing proposers, since complete views always select a single one.
+    /// competing proposers, because nodes that all have each other's statuses would always agree on a single
+    /// proposer.
     #[cfg(test)]
     is_competing_proposer: bool,
 }
 
 impl Bootstrap {
-    /// Starts bootstrap at `now`. `promise` is the last one persisted by [`BootstrapEffect::SavePromise`].
+    /// Starts bootstrap at `now`. `promise` is the last promise that was persisted by
+    /// [`BootstrapEffect::SavePromise`].
     ///
     /// Bootstrap may complete immediately, in which case `effects` receives [`BootstrapEffect::Join`].
     pub fn start(
@@ -292,7 +303,8 @@ impl Bootstrap {
 
     /// Joins the cluster of `topology`, which must list this node.
     fn join(&mut self, mut topology: Topology, has_lost_disk: bool, effects: &mut Vec<BootstrapEffect>) {
-        // The topology lists this node, so there is an entry to renew.
+        // Update this node's entry in the topology. The result can be ignored, because the entry is known to
+        // exist.
         let _ = topology.renew(&self.options.member);
         self.is_done = true;
         self.attempt = None;
@@ -367,7 +379,7 @@ impl Bootstrap {
         self.view.core(now, self.options.member.id, &self.seeds, self.options.replication_factor)
     }
 
-    /// The fresh nodes outside the core that are also invited to the new cluster.
+    /// The reachable fresh nodes that are not required, but are also invited to the new cluster.
     fn optional_nodes(&self, now: MonoMicros, core: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         self.view
             .recent_statuses(now)

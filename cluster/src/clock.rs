@@ -2,18 +2,20 @@
 //!
 //! Follows Kulkarni, Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks and Consistent Snapshots in
 //! Globally Distributed Databases" (2014), section 3.3, in the packed form of section 6: 48 bits of physical
-//! time and a 16-bit counter compare as one integer. There are three deviations:
+//! time and a 16-bit counter compare as one integer. This implementation differs from the paper in three
+//! ways:
 //!
-//! - The counter starts at the fraction of the current millisecond, so two nodes rarely produce equal
-//!   timestamps.
-//! - A timestamp is `max(last + 1, wall)` on the packed integer, so a full counter carries into the
-//!   milliseconds instead of overflowing.
-//! - A remote timestamp too far ahead of the local wall clock is rejected (as section 6 also proposes), so
+//! - The counter does not start at zero, but at a value proportional to the elapsed fraction of the current
+//!   millisecond, so two nodes rarely produce equal timestamps.
+//! - A new timestamp is the greater of the previous timestamp plus one and the physical time, computed on the
+//!   packed integer, so a full counter carries into the milliseconds instead of overflowing.
+//! - A remote timestamp too far ahead of the local physical time is rejected (as section 6 also proposes), so
 //!   one wrong clock cannot drag the cluster into the future.
 //!
-//! Throughout the crate, "wall" means the *cluster time*: this node's wall clock as corrected by [clock
-//! agreement](agreement) among the members. It is stored as an offset from the monotonic clock, so reading it
-//! does not read the system's wall clock.
+//! The physical time in a timestamp is the *cluster time*: this node's system clock, as corrected by [clock
+//! agreement](agreement) among the members. The cluster time is stored as an offset from the monotonic clock,
+//! so reading it does not read the system clock. In this file, parameters named `wall` hold the cluster time,
+//! whereas `wall_us` holds the uncorrected system clock.
 
 pub mod agreement;
 mod sample;
@@ -25,11 +27,11 @@ use gyre_storage::{Hlc, UnixMillis, Version};
 use crate::message::ClockReading;
 use crate::time::{MonoMicros, Now};
 
-/// Default limit on how far a remote clock may be ahead of the local wall clock, in milliseconds.
+/// Default limit on how far a remote clock may be ahead of this node's cluster time, in milliseconds.
 pub const CLOCK_DRIFT_MS_MAX: u64 = 500;
 
-/// A remote clock is too far ahead of the local wall clock. The caller must reject the message that carried
-/// it.
+/// A remote clock is too far ahead of this node's cluster time. The caller must reject the message that
+/// carried it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the sender's clock is {ahead_ms} ms ahead of ours, more than {allowed_ms} ms")]
 pub struct ClockDrift {
@@ -47,7 +49,7 @@ pub struct HybridClock {
     /// The HLC value that a majority of members has reached, in milliseconds. See
     /// [`HybridClock::set_majority_hlc`].
     majority_ms: AtomicU64,
-    /// Whether the node has a trusted time from which to generate timestamps.
+    /// Whether the cluster time is trusted. See [`HybridClock::is_trusted`].
     is_trusted: AtomicBool,
     /// The cluster time minus the monotonic clock, in microseconds.
     offset_us: AtomicI64,
@@ -81,8 +83,8 @@ impl HybridClock {
         Now { mono, wall: UnixMillis(self.time_us(mono) / 1_000) }
     }
 
-    /// The reply to a peer's clock probe at `mono`. `wall_us` is the system's wall clock, in microseconds
-    /// since the Unix epoch.
+    /// The reply to a peer's clock probe at `mono`. `wall_us` is the uncorrected system clock, in
+    /// microseconds since the Unix epoch.
     pub fn reading(&self, mono: MonoMicros, wall_us: u64) -> ClockReading {
         ClockReading { wall_us, agreed_time_us: self.is_trusted().then(|| self.time_us(mono)) }
     }
@@ -96,22 +98,24 @@ impl HybridClock {
         self.drift_ms_max
     }
 
-    /// Whether the wall clock is trusted for timestamps. A coordinator starts no operation until it is. True
-    /// unless changed by [`HybridClock::set_trusted`].
+    /// Whether the cluster time is *trusted*, that is, may be used for timestamps. A starting node does not
+    /// trust its time until it has compared its clock with its peers' clocks, and its coordinators start no
+    /// operation until then. A new `HybridClock` is trusted until [`HybridClock::set_trusted`] changes that.
     pub fn is_trusted(&self) -> bool {
         self.is_trusted.load(Ordering::Relaxed)
     }
 
-    /// Sets whether the wall clock is trusted.
+    /// Sets whether the cluster time is trusted.
     pub fn set_trusted(&self, is_trusted: bool) {
         self.is_trusted.store(is_trusted, Ordering::Relaxed);
     }
 
-    /// Records the HLC value that a majority of members has reached. While it is ahead of the wall clock, the
-    /// drift of remote timestamps is measured from it instead.
+    /// Records the HLC value that a majority of members has reached. While that value is ahead of the cluster
+    /// time, remote timestamps are checked for drift against that value instead of the cluster time.
     ///
-    /// That happens if the wall clocks of a majority were wrong at some point. The cluster could not work if
-    /// the messages of those members were rejected.
+    /// The value is ahead if the system clocks of a majority were once set too far forward, because an HLC
+    /// never goes back. Checking against the cluster time would then reject the messages of most members, and
+    /// the cluster could not work.
     pub fn set_majority_hlc(&self, majority: Hlc) {
         self.majority_ms.store(majority.millis(), Ordering::Relaxed);
     }
@@ -129,8 +133,8 @@ impl HybridClock {
     /// Like [`stamp`](HybridClock::stamp), but with microsecond precision if `now` comes from [this
     /// clock](HybridClock::at). The counter holds the fraction of the millisecond.
     ///
-    /// Timestamps from two nodes thus have the order of their events, unless the events are closer together
-    /// than the clock skew.
+    /// Timestamps from two nodes are thus in the same order as the events that they record, unless the events
+    /// are closer together than the clock skew.
     pub fn stamp_at(&self, now: Now) -> Hlc {
         const COUNTS_PER_MICROSECOND: u64 = (1 << 16) / 1_000;
         let (time_us, start) = (self.time_us(now.mono), Hlc::from_millis(now.wall.0));
@@ -141,7 +145,7 @@ impl HybridClock {
     }
 
     fn stamp_at_least(&self, minimum: Hlc) -> Hlc {
-        debug_assert!(self.is_trusted(), "timestamp requested before the wall clock is trusted");
+        debug_assert!(self.is_trusted(), "timestamp requested before the cluster time is trusted");
         self.advance(minimum)
     }
 
@@ -157,10 +161,11 @@ impl HybridClock {
         }
     }
 
-    /// Generates a version of `node` that is greater than `seen`, for a row derived from a read.
+    /// Generates a version with the node ID `node` that is greater than `seen`. Use it for a row that is
+    /// computed from a read, where `seen` is the newest version that was read.
     ///
-    /// If `seen` is so far in the future that the clock rejects it, the result is the successor of `seen` and
-    /// does not come from the clock.
+    /// If `seen` is so far in the future that the clock rejects it, the result has the timestamp of `seen`
+    /// plus one, and the clock is not advanced to that timestamp.
     pub fn stamp_after(&self, now: Now, node: u64, seen: Version) -> Version {
         let version = Version { hlc: self.stamp_at(now), node };
         if version > seen {
@@ -190,11 +195,11 @@ impl HybridClock {
         Ok(())
     }
 
-    /// Returns a value that separates all earlier timestamps, generated or observed, from all later ones.
-    /// Callers use it to record when they read something.
+    /// Returns a value that is greater than every timestamp generated or observed so far, and less than every
+    /// timestamp generated later. Callers use it to record when they read something.
     ///
-    /// This is an ordinary timestamp if the wall clock is trusted. Otherwise it ignores `wall` and is the
-    /// clock's next value.
+    /// If the cluster time is trusted, the result is an ordinary timestamp. Otherwise `wall` is ignored, and
+    /// the result is the latest timestamp plus one.
     pub fn mark(&self, wall: UnixMillis) -> Hlc {
         self.advance(if self.is_trusted() { Hlc::from_millis(wall.0) } else { Hlc::ZERO })
     }
@@ -206,14 +211,14 @@ impl HybridClock {
 
     /// Raises the clock to at least `minimum`, with no drift check.
     ///
-    /// Called at startup with the durable high-water mark, so that timestamps cannot regress if the wall
-    /// clock was set back while the node was down.
+    /// Called at startup with the persisted upper bound of the timestamps that the node has issued, so that
+    /// timestamps cannot go backward if the system clock was set back while the node was down.
     pub fn raise_to(&self, minimum: Hlc) {
         self.last.fetch_max(minimum.0, Ordering::AcqRel);
     }
 
-    /// How far the HLC is ahead of `wall`, in milliseconds. Beyond the allowed drift, peers reject this
-    /// node's messages.
+    /// How far the HLC is ahead of `wall`, in milliseconds. If that exceeds the allowed drift, peers reject
+    /// this node's messages.
     pub fn ahead_ms(&self, wall: UnixMillis) -> u64 {
         self.now().millis().saturating_sub(wall.0)
     }

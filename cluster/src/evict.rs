@@ -1,15 +1,17 @@
 //! Eviction: keeps a node's data below a configured size.
 //!
-//! A *round* starts when the bytes written since the last round may have exceeded the limit. It first
-//! measures the size of all keys. If they exceed 90% of the limit, a cursor advances around the ring and
-//! evicts the lowest-ranked fifth of each page of keys. Keys are stored in hash order, so this is Redis's
-//! sampling (`evict.c`, `maxmemory-samples 5`) with a larger pool.
+//! Eviction runs in *rounds*. A round starts periodically, and sooner if so many bytes have been written
+//! since the last round that the data may exceed the limit. The round first measures the total size of all
+//! keys, including their values. If that size exceeds 90% of the limit, the round then samples keys: it
+//! advances a cursor around the ring, reads one page of keys per *step*, and evicts the fifth of each page
+//! that the eviction policy ranks lowest (the *victims*). Keys are stored in hash order, so a page is a
+//! random sample. This is Redis's method (`evict.c`, `maxmemory-samples 5`) with larger samples.
 //!
 //! A node evicts only keys for which it is the primary, and only its share of the excess; the other replicas
 //! do the same. An eviction is a deletion on all replicas. Unlike in Redis, writes never wait for eviction.
 //!
-//! This is a state machine. The shell calls [`step`](Evictor::step), passes each step's result to
-//! [`on_measured`](Evictor::on_measured), and reports the deleted victims to
+//! This is a state machine. The shell calls [`step`](Evictor::step), reads the requested page from the store,
+//! passes the result to [`on_measured`](Evictor::on_measured), and reports the deleted victims to
 //! [`on_evicted`](Evictor::on_evicted).
 
 use std::time::Duration;
@@ -25,11 +27,11 @@ const HEADROOM_DIVISOR: u64 = 10;
 /// Writes trigger a round only after `limit / WRITE_TRIGGER_DIVISOR` bytes have been written, however close
 /// the data is to the limit.
 const WRITE_TRIGGER_DIVISOR: u64 = 32;
-/// Keys per step: a few milliseconds of work.
+/// Number of keys that one step reads, which takes a few milliseconds.
 const STEP_KEYS: usize = 4_096;
-/// Without writes, the next round starts after this multiple of the last round's duration; sooner if that
-/// round found the limit exceeded.
+/// Unless writes trigger a round earlier, the pause after a round is this multiple of the round's duration.
 const PAUSE_FACTOR: u32 = 200;
+/// Replaces [`PAUSE_FACTOR`] after a round that found the data to exceed the limit.
 const PAUSE_FACTOR_ABOVE_LIMIT: u32 = 5;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
@@ -38,7 +40,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 pub enum EvictionOrder {
     /// Least recently used first.
     Lru,
-    /// Least frequently used first, by recent reads.
+    /// Least frequently used first, judged by the number of recent reads.
     Lfu,
     Random,
     /// Nearest expiry first.
@@ -81,7 +83,7 @@ impl EvictionPolicy {
         EvictionPolicy::NAMES.iter().find(|(_, policy)| policy == self).map_or("", |(name, _)| name)
     }
 
-    /// Whether the policy needs access tracking.
+    /// Whether the policy needs the store to track when and how often each key is read.
     pub fn needs_access_tracking(self) -> bool {
         matches!(
             self,
@@ -90,7 +92,8 @@ impl EvictionPolicy {
         )
     }
 
-    /// The eviction rank of a key: the lowest is evicted first, `None` never.
+    /// The eviction rank of a key. Keys with a lower rank are evicted first. `None` means that the policy
+    /// never evicts the key.
     fn rank(self, sample: &EvictionSample) -> Option<(u16, u64)> {
         let order = match self {
             EvictionPolicy::NoEviction => return None,
@@ -100,7 +103,8 @@ impl EvictionPolicy {
         Some(match order {
             EvictionOrder::Lru => (0, sample.used_at.0),
             EvictionOrder::Lfu => (sample.reads, sample.used_at.0),
-            // Fibonacci hashing of the version. Hashing the key name would evict the same keys every time.
+            // The pseudorandom rank is a Fibonacci hash of the version. With a hash of the key name, a key
+            // that is written again after its eviction would always be among the first to be evicted again.
             EvictionOrder::Random => (0, sample.version.hlc.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
             EvictionOrder::Ttl => (0, sample.expiry?.0),
         })
@@ -115,7 +119,7 @@ pub struct DataLimit {
     pub policy: EvictionPolicy,
     /// Number of client databases. Keys in databases from this index up are internal and never evicted.
     pub databases: usize,
-    /// Memory for access tracking, in bytes.
+    /// Memory for tracking when and how often keys are read, in bytes.
     pub access_tracking_bytes: usize,
 }
 
@@ -126,7 +130,8 @@ pub struct EvictionStatus {
     pub bytes: u64,
     /// Keys that this node has evicted, from all of their replicas, since it started.
     pub evicted: u64,
-    /// Whether the keys that the policy cannot evict exceed the limit. If so, clients may not add data.
+    /// Whether the total size of the keys that the policy cannot evict exceeds the limit. If so, clients may
+    /// not add data.
     pub is_over_limit: bool,
 }
 
@@ -139,11 +144,11 @@ pub struct Evictor {
     is_waiting: bool,
     /// The ring position at which sampling resumes.
     cursor: u64,
-    /// Total bytes written by the store when the last round started.
+    /// The total number of bytes that the store had written when the last round started.
     written_at_round_start: u64,
     /// Estimated data size after the last round, assuming that the other replicas evict their share.
     remaining_bytes: u64,
-    /// The latest start of the next round; `None` means immediately.
+    /// When the next round starts, unless writes trigger it earlier; `None` means immediately.
     next_round_at: Option<MonoMicros>,
     status: EvictionStatus,
 }
@@ -153,20 +158,26 @@ struct Round {
     started_at: MonoMicros,
     /// The slots for which this node is the primary.
     primary_slots: SlotSet,
-    /// The ring position at which size accounting resumes; `None` once sampling has started.
+    /// The ring position at which measuring resumes; `None` once all keys are measured and sampling has
+    /// started.
     measure_cursor: Option<u64>,
+    /// Total size of the keys measured so far.
     bytes: u64,
+    /// The part of `bytes` that is in `primary_slots`.
     primary_bytes: u64,
+    /// The part of `bytes` that is in keys without an expiry.
     persistent_bytes: u64,
-    /// Number of ring positions (row key prefixes) that the sampling cursor has passed.
+    /// How far the sampling cursor has advanced in this round, counted in 32-bit prefixes of ring positions.
+    /// A full pass around the ring is [`PREFIX_END`] prefixes.
     prefixes_scanned: u64,
     /// Total size of this round's victims.
     freed_bytes: u64,
 }
 
 impl Evictor {
-    /// Returns the next step, if one is due. `bytes_written` is [`gyre_storage::Store::bytes_written`];
-    /// `primary_slots` returns the slots for which this node is the primary.
+    /// If a step is due, returns the request for its page of keys. `bytes_written` is
+    /// [`gyre_storage::Store::bytes_written`]; `primary_slots` returns the slots for which this node is the
+    /// primary.
     pub fn step(
         &mut self,
         now: Now,
@@ -249,8 +260,8 @@ impl Evictor {
         victims
     }
 
-    /// Records that `keys` of the victims were deleted. The rest were written in the meantime, or have too
-    /// few live replicas.
+    /// Records how many of the victims were deleted. A victim is not deleted if it has been written since it
+    /// was sampled, or if too few of its replicas are alive.
     pub fn on_evicted(&mut self, keys: u64) {
         self.is_waiting = false;
         self.status.evicted += keys;
@@ -296,7 +307,8 @@ impl Round {
         samples.sort_by_key(|sample| limit.policy.rank(sample));
         let default_quota =
             samples.iter().map(|sample| sample.bytes).sum::<u64>().div_ceil(SAMPLES_PER_VICTIM);
-        // Evict enough to free this node's share in one pass around the ring.
+        // Evict more than the default quota of this page if that is necessary to free this node's share in
+        // one pass around the ring.
         let freed_target = bytes_to_free.min(
             self.freed_bytes + default_quota.max(scale(bytes_to_free, sampled_bytes, self.primary_bytes)),
         );
@@ -305,7 +317,7 @@ impl Round {
             self.freed_bytes += if is_evicted { sample.bytes } else { 0 };
             is_evicted
         });
-        // If a large key is evicted anyway, smaller ones can be kept.
+        // A large victim may free more than is needed. Keep every victim without which enough is still freed.
         samples.reverse();
         samples.retain(|sample| {
             let is_kept = self.freed_bytes - sample.bytes >= bytes_to_free;

@@ -3,18 +3,20 @@
 //! ```text
 //! length after the header: u32 | kind: u8 | flags: u8 | sender's hybrid clock: u64 | payload
 //! ```
-//! All integers are little-endian. A message of up to [`FRAME_BYTES_MAX`] is a single frame and is read in
-//! place. A larger message is split into chunks, each a frame with the `CHUNK` flag whose payload begins with
+//! All integers are little-endian. A message of up to [`FRAME_BYTES_MAX`] bytes is a single frame, and is
+//! decoded in the read buffer without being copied. A larger message is split into chunks, each a frame with
+//! the `CHUNK` flag whose payload begins with
 //!
 //! ```text
 //! stream: u32 | [total message bytes: u64, in the first chunk only]
 //! ```
-//! Chunks of several messages may interleave with each other and with whole frames, so that a 512 MB value
-//! causes no head-of-line blocking. The receiver limits the number of open chunked messages, and their total
-//! announced size excluding the largest. The sender observes the same limits ([`FrameWriter::begin`]), so
-//! only a faulty or hostile peer exceeds them.
+//! `stream` identifies the message to which the chunk belongs. Chunks of several messages may interleave with
+//! each other and with single-frame messages, so that a 512 MB value causes no head-of-line blocking. A
+//! chunked message is *open* from its first chunk until its last. The receiver limits the number of open
+//! messages, and the sum of their announced sizes. The largest open message is not counted in that sum. The
+//! sender observes the same limits ([`FrameWriter::begin`]), so only a faulty or hostile peer exceeds them.
 //!
-//! This module does not interpret `kind`.
+//! `kind` is the type of the [message](crate::message). This module does not interpret it.
 
 use std::borrow::Cow;
 
@@ -31,8 +33,8 @@ pub const CHUNK_STREAMS_MAX: usize = 4;
 /// Maximum total size of the open chunked messages, excluding the largest, per link and direction.
 pub const CONCURRENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Once `1 / PREALLOCATE_DIVISOR` of a chunked message has arrived, its full size is allocated. A later
-/// reallocation would briefly hold two copies.
+/// Once `1 / PREALLOCATE_DIVISOR` of a chunked message has arrived, a buffer of its full size is allocated.
+/// Growing the buffer when most of the message has arrived would briefly hold two copies of that data.
 const PREALLOCATE_DIVISOR: usize = 8;
 
 const CHUNK: u8 = 1;
@@ -141,8 +143,8 @@ impl FrameWriter {
         FrameWriter { limits, ..FrameWriter::default() }
     }
 
-    /// Appends a single-frame message whose payload is the concatenation of `parts`. It must not [need
-    /// chunks](FrameWriter::needs_chunks).
+    /// Appends a single-frame message whose payload is the concatenation of `parts`. The payload must be
+    /// small enough not to [need chunks](FrameWriter::needs_chunks).
     pub fn write_message(kind: u8, hlc: Hlc, parts: &[&[u8]], outbox: &mut Vec<u8>) {
         let total: usize = parts.iter().map(|part| part.len()).sum();
         debug_assert!(!FrameWriter::needs_chunks(total), "a message larger than one frame must be chunked");
@@ -201,7 +203,7 @@ impl FrameWriter {
 
 /// Appends a frame header.
 fn write_header(payload_bytes: usize, kind: u8, flags: u8, hlc: Hlc, outbox: &mut Vec<u8>) {
-    // A payload is at most FRAME_BYTES_MAX.
+    // The conversion cannot fail, because a payload has at most `FRAME_BYTES_MAX` bytes.
     let length = u32::try_from(payload_bytes).unwrap_or(u32::MAX);
     outbox.extend_from_slice(&length.to_le_bytes());
     outbox.extend_from_slice(&[kind, flags]);
@@ -235,7 +237,7 @@ fn write_chunk_header(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IncomingMessage<'a> {
     pub kind: u8,
-    /// The sender's clock when it wrote the (last) frame.
+    /// The sender's clock when it wrote the frame, or the last frame of a chunked message.
     pub hlc: Hlc,
     /// The payload: a slice of the read buffer, or the reassembled chunks of a large message.
     pub payload: Cow<'a, [u8]>,
@@ -253,7 +255,8 @@ pub struct Reassembled<'a> {
     pub needed: usize,
 }
 
-/// Decodes messages from a read buffer: single frames in place, and chunked messages into their own buffers.
+/// Decodes messages from a read buffer. A single-frame message borrows from that buffer, whereas the chunks
+/// of a larger message are copied into a buffer of its own.
 #[derive(Debug, Default)]
 pub struct Reassembler {
     limits: FrameLimits,
@@ -376,7 +379,8 @@ struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// Parses the frame at the start of `input`. If it is incomplete, returns the size that it needs.
+    /// Parses the frame at the start of `input`. If the frame is incomplete, returns `Ok(Err(size))`, where
+    /// `size` is the length that `input` must reach before parsing can get further.
     fn read(input: &'a [u8]) -> Result<Result<Frame<'a>, usize>, FrameError> {
         let Some((head, rest)) = input.split_first_chunk::<FRAME_HEADER_BYTES>() else {
             return Ok(Err(FRAME_HEADER_BYTES));

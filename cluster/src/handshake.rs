@@ -2,18 +2,22 @@
 //!
 //! ```text
 //! dialer → acceptor   HELLO      identity, supported protocol versions, nonce
-//! dialer ← acceptor   CHALLENGE  chosen version, dialer's latest known incarnation, identity, nonce
-//! dialer → acceptor   PROOF      acceptor's latest known incarnation,
+//! dialer ← acceptor   CHALLENGE  chosen version, last incarnation seen of the dialer, identity, nonce
+//! dialer → acceptor   PROOF      last incarnation seen of the acceptor,
 //!                                HMAC-SHA256(secret, label ‖ 1 ‖ transcript)
 //! dialer ← acceptor   WELCOME    HMAC-SHA256(secret, label ‖ 2 ‖ transcript)
-//!                     or TAKEN (the same with 3), or REFUSED
+//!                  or TAKEN      HMAC-SHA256(secret, label ‖ 3 ‖ transcript): the dialer's ID is in use
+//!                  or REFUSED    no payload: the dialer's proof is wrong
 //! ```
+//! The *dialer* is the side that opens the connection, and the *acceptor* is the side that accepts it.
+//!
 //! This is mutual challenge-response authentication as in ISO/IEC 9798-4 (three passes with a keyed check
-//! value). Each proof covers the sender's role, which prevents reflection, and the whole transcript, so that
-//! nonces, IDs, names and version ranges cannot be altered in transit. The dialer proves first, so an
-//! attacker that merely connects to the port gets no material for guessing the secret. Proofs are compared in
-//! constant time (by the `hmac` crate). Without a secret, the proof uses the empty key and proves nothing.
-//! Servers then listen on loopback only, or rely on certificates.
+//! value). Each proof (HMAC) covers the sender's role, so an attacker cannot reflect a proof back to its
+//! sender. It also covers the transcript of all earlier messages, so nonces, IDs, names and version ranges
+//! cannot be altered in transit. The dialer proves first, so an attacker that merely connects to the port
+//! gets no material for guessing the secret. Proofs are compared in constant time (by the `hmac` crate).
+//! Without a secret, the proof uses the empty key and proves nothing. In that case, servers listen on
+//! loopback only, or rely on TLS certificates.
 //!
 //! The handshake authenticates the endpoints but does not encrypt the connection. For encryption, run it over
 //! TLS.
@@ -21,17 +25,19 @@
 //! **Secret rotation.** An acceptor may [accept a second secret](Handshake::with_alternate_secret), and
 //! computes its own proof with the secret that the dialer used.
 //!
-//! **Identity fencing.** If a data directory is copied, two processes run under one node ID. If an
-//! authenticated dialer is not the process that the acceptor knows to be alive under that ID, it receives
-//! TAKEN and exits. If the two processes connect to each other, the one that started later exits.
+//! **Identity fencing** admits only one process per node ID. If a data directory is copied, two processes run
+//! under one node ID. If the acceptor knows of another live process with an authenticated dialer's ID, the
+//! dialer receives TAKEN and exits. If the two processes connect to each other, the one that started later
+//! exits.
 //!
-//! **Stale data directories.** Each side also sends the latest [incarnation](crate::incarnation) that it
-//! knows of the other. A node that does not recognize that incarnation is running on an older copy of its
-//! data directory, and finds out before it receives any request.
+//! **Stale data directories.** Each side sends the latest [incarnation](crate::incarnation) that it has seen
+//! of the other side. A node that does not recognize that incarnation is running on an older copy of its data
+//! directory, and finds out before it receives any request.
 //!
 //! Each message is `"GYRE\n" | type: u8 | payload length: u16 | payload`, little-endian and at most
 //! [`HANDSHAKE_BYTES_MAX`] in total. After the last message, the connection carries [frames](crate::frame).
-//! The line feed makes a Gyre or Redis client port reply with an error immediately.
+//! If a node dials the client port of Gyre or Redis by mistake, the line feed after `GYRE` makes that server
+//! reply with an error immediately.
 
 use std::fmt;
 
@@ -100,14 +106,17 @@ pub struct AuthenticatedPeer {
     pub worker: u16,
     /// The negotiated protocol version.
     pub version: u16,
-    /// This node's latest incarnation known to the peer, or 0 if none.
+    /// The latest incarnation of this node that the peer has seen, or 0 if it has seen none.
     pub last_seen_incarnation: u64,
 }
 
-/// The local worker that handles a link opened by a peer's `worker`, on a node with `workers` client workers.
+/// The local worker that handles a link opened by a peer's `worker`. `workers` is the number of local workers
+/// that serve clients.
 ///
-/// The links in both directions join the same pair of workers, so that a worker's requests and replies travel
-/// together. Control planes pair with each other, so their messages never queue behind client requests.
+/// If two nodes have the same number of workers, the links that they open to each other join the same pairs
+/// of workers, so a worker exchanges all of its requests and replies with one worker of the peer. A control
+/// plane (worker 0) is paired with the peer's control plane, so control messages never queue behind client
+/// requests.
 pub fn partner_worker(worker: u16, workers: u16) -> u16 {
     worker.checked_sub(1).map_or(0, |number| 1 + number % workers.max(1))
 }
@@ -117,7 +126,7 @@ pub fn partner_worker(worker: u16, workers: u16) -> u16 {
 pub enum HandshakeError {
     /// The secrets differ, or only one side has one.
     #[error(
-        "the peer does not know our cluster secret: cluster-secret, or without it requirepass, must be the same on all nodes"
+        "the peer does not know our cluster secret: cluster-secret (or requirepass, if cluster-secret is not set) must be the same on all nodes"
     )]
     WrongSecret,
     /// The peer is configured with a different cluster name.
@@ -154,7 +163,8 @@ pub enum HandshakeError {
         /// The shared node ID.
         id: NodeId,
     },
-    /// The remote end is a later process with this node's ID. It has been told to exit.
+    /// The remote end is a process with this node's ID that started later than this one. It has been told to
+    /// exit.
     #[error(
         "rejected a second process with this node's ID {id} and told it to exit: it runs on a copy of this data directory"
     )]
@@ -212,7 +222,7 @@ pub struct Handshake {
     /// The payloads of HELLO and CHALLENGE, which the proofs cover.
     hello: Vec<u8>,
     challenge: Vec<u8>,
-    /// The acceptor's latest incarnation known to the dialer, as sent in PROOF.
+    /// The latest incarnation of the acceptor that the dialer has seen, as sent in PROOF.
     incarnation_seen_by_dialer: u64,
     peer: Option<AuthenticatedPeer>,
 }
@@ -233,14 +243,15 @@ impl Handshake {
         handshake
     }
 
-    /// Starts the handshake of an incoming connection, which is assigned to the dialer's
-    /// [partner](partner_worker) among this node's `workers` client workers. `nonce` must be fresh random
-    /// bytes.
+    /// Starts the handshake of an incoming connection. `workers` is the number of local workers that serve
+    /// clients, which [`partner_worker`] needs to assign the connection to a worker. `nonce` must be fresh
+    /// random bytes.
     pub fn accept(own: &NodeIdentity, workers: u16, secret: &ClusterSecret, nonce: Nonce) -> Handshake {
         Handshake::new(own, 0, secret, nonce, State::AwaitingHello { workers })
     }
 
-    /// Also accepts a proof of the secret `other`, unless it is empty.
+    /// Makes an acceptor accept a proof of the secret `other` as well as of its own secret. An empty `other`
+    /// is ignored.
     #[must_use]
     pub fn with_alternate_secret(self, other: ClusterSecret) -> Handshake {
         Handshake { alternate_secret: (!other.0.is_empty()).then_some(other), ..self }
@@ -349,12 +360,13 @@ impl Handshake {
         self.challenge.extend_from_slice(&known_incarnation(theirs.identity.node).to_le_bytes());
         self.own.encode(&mut self.challenge);
         put_message(CHALLENGE, &self.challenge, out);
-        // The incarnation known to the dialer arrives with its proof.
+        // Pass 0 for now: the incarnation that the dialer has seen of this node arrives later, in PROOF.
         self.check_peer(theirs, version, 0)?;
         self.state = State::AwaitingProof;
         Ok(false)
     }
 
+    /// Handles CHALLENGE, and replies with the dialer's proof.
     fn challenge(
         &mut self,
         payload: &[u8],
@@ -439,6 +451,7 @@ impl Handshake {
         Ok(())
     }
 
+    /// Computes the proof that the side with `role` must send.
     fn proof(&self, role: Role) -> Hmac<Sha256> {
         let mut mac = Hmac::<Sha256>::new_from_slice(&self.secret.0).expect("HMAC takes keys of any length");
         mac.update(PROOF_LABEL);
@@ -516,13 +529,13 @@ fn put_message(kind: u8, payload: &[u8], out: &mut Vec<u8>) {
     );
     out.extend_from_slice(&MAGIC);
     out.push(kind);
-    // At most HANDSHAKE_BYTES_MAX.
+    // The conversion cannot fail, because the length is at most `HANDSHAKE_BYTES_MAX`.
     out.extend_from_slice(&u16::try_from(payload.len()).unwrap_or(u16::MAX).to_le_bytes());
     out.extend_from_slice(payload);
 }
 
-/// The message at the start of `input`, or `None` if it is incomplete. Foreign traffic is rejected at the
-/// first mismatching byte, before it can be mistaken for a long message.
+/// The message at the start of `input`, or `None` if it is incomplete. Input in any other protocol is
+/// rejected at the first mismatching byte, before it can be mistaken for a long message.
 fn read_message(input: &[u8]) -> Result<Option<(u8, &[u8])>, HandshakeError> {
     if input.first() == Some(&ERROR_REPLY) {
         return Err(HandshakeError::ClientPort);

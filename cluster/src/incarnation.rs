@@ -5,17 +5,16 @@
 //! incarnation and send it in every [handshake](crate::handshake).
 //!
 //! If a directory's history lacks that incarnation, the directory is stale: another process, possibly on
-//! another machine, has since acknowledged writes as this node. The node then continues under a higher
-//! incarnation, and serves no replica reads until anti-entropy has completed.
+//! another machine, has run as this node, and may have acknowledged writes that this directory lacks. The
+//! node then continues under a higher incarnation, and serves no replica reads until anti-entropy has
+//! completed.
 //!
-//! ```text
-//! incarnations: u64 ascending, at most INCARNATIONS_MAX        big-endian
-//! ```
+//! On disk, the history is an ascending sequence of at most [`INCARNATIONS_MAX`] big-endian `u64` values.
 
 use crate::wire::Malformed;
 
-/// Number of incarnations that a directory remembers. Older ones count as known, because a peer that knows no
-/// later one has simply been disconnected for that many restarts.
+/// Maximum number of incarnations in a history. An incarnation that is older than all of them counts as
+/// known: a peer that reports it has simply had no contact with this node during all of those restarts.
 pub const INCARNATIONS_MAX: usize = 1_024;
 
 /// The incarnations that a data directory has recorded, in ascending order. The last belongs to the running
@@ -29,8 +28,8 @@ impl IncarnationHistory {
         self.0.last().copied().unwrap_or_default()
     }
 
-    /// Whether `incarnation` is in the history, or older than all of it. Zero means "none" and is always
-    /// known.
+    /// Whether `incarnation` is in the history, or older than every incarnation in the history. Zero means
+    /// "none" and is always known.
     pub fn knows(&self, incarnation: u64) -> bool {
         self.0.first().is_none_or(|first| incarnation < *first) || self.0.binary_search(&incarnation).is_ok()
     }

@@ -1,11 +1,11 @@
-//! Owned keys, which outlive the buffer that they arrived in.
+//! [`KeyBuf`], an owned copy of a key, which can outlive the buffer in which the key arrived.
 
 use gyre_storage::{KeyRef, Projection};
 
 /// Keys up to this length are stored inline, without an allocation.
 const INLINE_BYTES: usize = 62;
 
-/// An owned key with its projection: the part of its record that is requested.
+/// An owned key with its *projection*, which specifies the part of the key's record that a read needs.
 #[derive(Clone, Debug)]
 pub struct KeyBuf {
     db: u8,

@@ -7,22 +7,23 @@ const HISTOGRAM_CONFIG: Config = match Config::new(2, 32) {
     Ok(config) => config,
     Err(_) => panic!("the histogram's maximum power must exceed its grouping power"),
 };
-/// Sample count at which all buckets are halved. The estimate covers roughly the last two windows.
+/// When the histogram holds this many samples, the counts of all buckets are halved, so that older samples
+/// lose weight.
 const WINDOW_SAMPLES: u64 = 4_096;
 /// Minimum number of samples for a meaningful 99th percentile.
 const SAMPLES_MIN: u64 = 100;
 /// Number of samples between recomputations of the estimate.
 const REFRESH_SAMPLES: u64 = 64;
 
-/// A decaying histogram of latencies: counts are halved every 4,096 samples, so that the estimate follows the
-/// last few thousand. (Cassandra's `SPECULATIVE_RETRY 99p` keeps an exponentially decaying reservoir per
-/// table instead.)
+/// A decaying histogram of latencies: its counts are halved whenever their sum reaches 4,096, so that the
+/// estimate reflects the last few thousand samples. (Cassandra's `SPECULATIVE_RETRY 99p` keeps an
+/// exponentially decaying reservoir per table instead.)
 #[derive(Clone, Debug)]
 pub struct LatencyEstimator {
     recent: Histogram,
     sample_count: u64,
-    /// The estimate as of the last multiple of [`REFRESH_SAMPLES`] samples. Cached because every read uses
-    /// it.
+    /// The estimate, which is recomputed every [`REFRESH_SAMPLES`] samples. It is cached because every read
+    /// uses it.
     p99: Option<u64>,
 }
 

@@ -70,8 +70,8 @@ impl Consistency {
 /// Whether quorums are sloppy or strict when replicas are down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum QuorumMode {
-    /// The next nodes clockwise act as fallbacks for down replicas, and their replies count (Dynamo, section
-    /// 4.6).
+    /// The next nodes clockwise on the ring act as fallbacks for down replicas, and their replies count
+    /// (Dynamo, section 4.6).
     #[default]
     Sloppy,
     /// Only replicas count.
@@ -89,7 +89,8 @@ impl QuorumMode {
     }
 }
 
-/// An operation's consistency level and quorum mode. A bare [`Consistency`] converts to a sloppy level.
+/// An operation's consistency level and quorum mode. Converting a [`Consistency`] into a `Level` selects the
+/// sloppy mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Level {
     /// How many replicas must reply.
@@ -153,7 +154,7 @@ pub enum QuorumStatus {
 
 /// Tracks acknowledgments against one or two replica sets, each with a required count.
 ///
-/// Replicas are identified by their index in the key's preference list, of which there are at most eight. A
+/// Replicas are identified by their index in the key's preference list, which has at most eight entries. A
 /// consistency level normally needs one set. During a ring transition it needs a joint quorum: one set for
 /// the old owners and one for the new, which may overlap.
 ///
@@ -161,22 +162,24 @@ pub enum QuorumStatus {
 /// longer fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quorum {
-    /// Bitmasks of replica indexes, each with its required count.
+    /// Each set is a bitmask of replica indexes and the number of acknowledgments required from those
+    /// replicas.
     sets: [(u8, u8); 2],
     acked: u8,
     failed: u8,
 }
 
 impl Quorum {
-    /// Creates a quorum that requires acknowledgments from `needed` of the replicas in `mask`. If there are
-    /// fewer, it is lost from the start.
+    /// Creates a quorum that requires acknowledgments from `needed` of the replicas in `mask`. If `mask` has
+    /// fewer than `needed` replicas, the status is [`QuorumStatus::Lost`] from the start.
     #[must_use]
     pub fn of(mask: u8, needed: usize) -> Quorum {
         let needed = u8::try_from(needed).unwrap_or(u8::MAX);
         Quorum { sets: [(mask, needed), (0, 0)], acked: 0, failed: 0 }
     }
 
-    /// Creates the joint quorum of `self` and `other`, with no replies yet. Each must have a single set.
+    /// Creates the joint quorum of `self` and `other`, with no replies yet. Neither may be a joint quorum
+    /// already.
     #[must_use]
     pub fn joint_with(self, other: Quorum) -> Quorum {
         let ([first, _], [second, _]) = (self.sets, other.sets);
@@ -231,7 +234,7 @@ impl Quorum {
         self.mask() & !self.acked == 0
     }
 
-    /// The required count, or the larger of the two for a joint quorum.
+    /// The number of acknowledgments required. For a joint quorum, it is the larger of the two sets' numbers.
     #[must_use]
     pub fn needed(&self) -> usize {
         self.sets.iter().map(|(_, needed)| usize::from(*needed)).max().unwrap_or_default()
@@ -295,8 +298,9 @@ mod tests {
         }
     }
 
-    /// Columns: needed, replicas, replies in order (`+i` acknowledged, `-i` failed), status, acked, and
-    /// whether no reply is pending.
+    /// Columns: the number of acknowledgments needed, the number of replicas, the replies in order (`+i`:
+    /// replica `i` acknowledges, `-i`: it fails, `.`: no replies), the expected status, the expected number
+    /// of acknowledgments, and whether every replica has acknowledged or failed.
     const TABLE: &str = "
         1 1  .           pending 0 no
         1 1  +0          met     1 yes
@@ -339,8 +343,8 @@ mod tests {
         }
     }
 
-    /// Columns: each set as its replica indexes and required count, the replicas that have acknowledged, and
-    /// the status.
+    /// Columns: one or two replica sets (`012:2` needs two of the replicas 0, 1 and 2), the indexes of the
+    /// replicas that have acknowledged (`.` for none), and the expected status.
     const JOINT_TABLE: &str = "
         012:1            .   pending
         012:2            .   pending

@@ -1,5 +1,5 @@
-//! The distributed protocols of a Gyre cluster, as pure (sans-I/O) state machines: no sockets, clocks, tasks
-//! or ambient randomness.
+//! The distributed protocols of a Gyre cluster, as pure (sans-I/O) state machines: they use no sockets,
+//! clocks or tasks, and no randomness other than what the caller passes in.
 
 pub mod actor;
 pub mod bootstrap;

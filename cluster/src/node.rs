@@ -1,4 +1,4 @@
-//! Node IDs.
+//! The identifier of a node, and its text form.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,18 +7,21 @@ use gyre_storage::key::murmur3_128;
 
 /// Number of hex digits in a displayed [`NodeId`]. Redis Cluster clients expect 40.
 const DISPLAYED_DIGITS: usize = 40;
-/// Number of those digits that are the ID itself. The rest are a checksum.
+/// Number of leading digits in a displayed [`NodeId`] that are the ID itself. The remaining digits are a
+/// checksum.
 const ID_DIGITS: usize = 16;
 
 /// A node's identifier: random, chosen once per data directory, never zero, and never reused.
 ///
-/// Displayed as the 40 hex digits that Redis Cluster clients expect. The first 16 are the ID. The other 24
-/// are the top 96 bits of `murmur3_x64_128(id)`, which also serve to detect a mistyped ID.
+/// It is displayed as the 40 hex digits that Redis Cluster clients expect. The first 16 are the ID. The other
+/// 24 are a checksum that detects a mistyped ID: the top 96 bits of the ID's 128-bit MurmurHash3
+/// ([`murmur3_128`]).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// The ID `raw`, or `None` for zero, which means "no node" in versions.
+    /// Returns `raw` as a node ID, or `None` if it is zero. Zero is reserved: in the node field of a version,
+    /// it means "no node".
     pub const fn new(raw: u64) -> Option<NodeId> {
         if raw == 0 { None } else { Some(NodeId(raw)) }
     }

@@ -9,36 +9,37 @@ use crate::rmw::{RmwError, RmwReply};
 /// The result of an operation. Every started operation ends with exactly one outcome.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// A write or a FLUSHDB has met its consistency level. Holds the version of the write, or the flush
-    /// version.
+    /// A write or a `FLUSHDB` has met its consistency level. Holds the version of the write, or the flush
+    /// version of the `FLUSHDB`.
     Written(Version),
     /// The result of a read: the newest record, which may be absent, deleted or expired (see
     /// [`Record::view`]).
     Record(Record),
     /// A read-modify-write succeeded.
     Modified(RmwReply),
-    /// A read-modify-write failed on the value that it read, such as a non-integer or an overflow. Nothing
-    /// was written.
+    /// A read-modify-write could not be applied to the value that it read, for example because `INCR` found a
+    /// value that is not an integer, or would overflow it. Nothing was written.
     Rejected(RmwError),
     /// A transaction committed, and all of its writes are applied.
     Committed,
     /// A transaction aborted without effect, because its reads were stale or other transactions had locked
     /// its keys.
     Stale {
-        /// The ID under which to retry. The transaction's locks stay reserved for this ID for a while, and it
-        /// gives the retry priority over younger transactions. To give up, commit an empty transaction under
-        /// this ID.
+        /// The ID to pass to [`Coordinator::commit`](crate::coordinator::Coordinator::commit) with the next
+        /// attempt. The locks that the aborted attempt holds stay reserved for this ID for a while, and the
+        /// next attempt keeps the transaction's priority over transactions that started later. A caller that
+        /// does not want to retry releases the locks by committing an empty transaction with this ID.
         retry_id: RequestId,
-        /// Whether other replicas are ahead of this node, so that the retry must read at the client's read
-        /// level.
+        /// Whether other replicas have newer rows than this node. If so, the next attempt must read its keys
+        /// at the client's consistency level, instead of from a single replica.
         is_behind: bool,
     },
     /// One page of a scan.
     Scanned {
         /// The live keys, in ring order.
         keys: Vec<LiveKey>,
-        /// Keys that only some of the queried replicas have, or on which they differ. A read must resolve
-        /// each.
+        /// Keys that only some of the queried replicas have, or on which the replicas differ. The caller must
+        /// read each of these keys to find out whether it exists.
         unresolved: Vec<Vec<u8>>,
         /// The ring position at which the next page begins, or `None` at the end of the requested range.
         next: Option<u64>,
@@ -47,8 +48,8 @@ pub enum Outcome {
     Counted(Vec<KeyCount>),
     /// The state of each replica of a key, in preference list order (`GYRE REPLICAS`).
     Replicas(Vec<(NodeId, ReplicaState)>),
-    /// A hint was replayed, and its target now holds this record. An absent record means that there was
-    /// nothing to hand off.
+    /// Hinted handoff has sent this record to the replica that had missed a write, and that replica has
+    /// stored it. An absent record means that this node had no rows of the key to send.
     Replayed(Record),
     /// Each node's reply to [`Coordinator::send_rpc`](crate::coordinator::Coordinator::send_rpc).
     RpcReplies(Vec<(NodeId, Vec<u8>)>),
@@ -56,7 +57,7 @@ pub enum Outcome {
     Failed(Failure),
 }
 
-/// One replica's reply to `GYRE REPLICAS`.
+/// The state of a key on one replica, as `GYRE REPLICAS` reports it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ReplicaState {
     /// The replica's record of the key.
@@ -84,10 +85,11 @@ pub enum Failure {
     DiskFull {
         /// Number of replicas that must accept the write.
         needed: usize,
+        /// Number of replicas that have free disk space.
         with_space: usize,
     },
-    /// Too few replicas replied in time, or too many failed after the request was sent. A write may have been
-    /// applied.
+    /// Too few replicas replied in time, or too many failed after the request was sent. If the operation was
+    /// a write, it may nevertheless have been applied.
     #[error("TIMEOUT needed {needed} acknowledged {acked}")]
     Timeout {
         /// Number of replies required.
@@ -95,19 +97,19 @@ pub enum Failure {
         /// Number of replies received.
         acked: usize,
     },
-    /// The node has just started and has not yet checked its clock against its peers. Nothing was sent.
+    /// The node has just started and has not yet compared its clock with its peers' clocks. Nothing was sent.
     #[error("UNAVAILABLE this node has not yet checked its clock against its peers, try again")]
     ClockUnverified,
     /// The key holds a large collection that is not in memory, and the reader [chose not to
-    /// wait](gyre_storage::Projection::WholeIfReady) for it.
+    /// wait](gyre_storage::Projection::WholeIfReady) until it is loaded from disk.
     #[error("ERR the collection is large and not in memory")]
     LargeCollection,
     /// No replica was ready to act as primary for a read-modify-write, because a node has just started or
     /// failed, or the ring is changing. Nothing was done.
     #[error("UNAVAILABLE no replica is ready to act as primary for this key, try again")]
     NoPrimary,
-    /// An interrupted transaction on the key is in doubt, and too few of its acceptors are reachable. Nothing
-    /// was done.
+    /// An interrupted transaction on the key is in doubt: too few of the replicas that vote on its outcome
+    /// (its Paxos acceptors) are reachable. The operation had no effect.
     #[error(
         "UNAVAILABLE a transaction on this key is in doubt until more of its nodes are reachable, try again"
     )]

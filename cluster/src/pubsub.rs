@@ -1,13 +1,17 @@
-//! Pub/sub routing: local subscriptions, and the cluster-wide directory of subscribers.
+//! Pub/sub routing: the subscriptions of this node's clients, and what this node knows about the subscribers
+//! on other nodes.
 //!
-//! A node tracks the subscriptions of its own clients. It announces a channel's subscriber count to the
-//! replicas of the channel's slot, and its patterns to all nodes. A published message therefore goes to one
-//! replica of its channel, and from there once to each node that has a subscriber, regardless of the cluster
-//! size.
+//! A node tracks the subscriptions of its own clients, and *announces* them to other nodes. A channel name
+//! hashes to a slot like a key, and the replicas of that slot are called the replicas of the channel. A node
+//! announces its number of subscribers of a channel only to the channel's replicas, and its pattern
+//! subscriptions to all nodes. A published message therefore goes to one replica of its channel, and from
+//! there once to each node that has a subscriber, regardless of the cluster size.
 //!
-//! Announcements are deltas, sent in order over each worker's link. After a reconnect or a ring change, the
-//! worker resends its full state. Until a node has completed this resync, it is sent every message, so an
-//! incomplete directory never causes a missed message.
+//! An announcement states by how much a subscriber count has changed. Each worker announces the changes of
+//! its own clients, in order, over its own link to the other node. After a reconnect or a ring change, the
+//! worker announces all subscriptions of its clients again, which is called a *resync*. Until all workers of
+//! a node have completed their resync, a replica forwards every published message to that node, so a
+//! subscriber never misses a message because the replica's information is incomplete.
 
 mod local;
 mod message;
@@ -69,12 +73,14 @@ impl<T> ByKind<T> {
     }
 }
 
-/// A subscription name as announced to other nodes.
+/// The channel or pattern of a subscription, in the form in which it is announced to other nodes.
 ///
-/// A hash is enough for a channel, because the subscribers' node knows the full name. After a hash collision,
-/// one extra node receives the message and drops it.
+/// A channel is announced as a hash of its name. That is enough, because the subscribers' node compares the
+/// full name before it delivers a message. If two hashes collide, a node without subscribers receives the
+/// message and drops it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
+    /// The hash of a channel name. For a shard channel, its bits are inverted to keep the namespaces apart.
     Channel(u128),
     Pattern(ChannelName),
 }
@@ -120,12 +126,13 @@ pub struct PubSubRouter {
     remote: RemoteSubscriptions,
 }
 
-/// The ring that assigns channels to nodes.
+/// A node's view of the cluster, as far as it is needed to route messages: its own ID, and the ring, which
+/// determines the replicas of each channel.
 pub struct PubSubRoute {
     /// This node.
     pub local_node: NodeId,
     pub ring: Arc<Ring>,
-    /// Identifies the ring: rings with the same epoch are equal.
+    /// The epoch of `ring`. Two nodes that have the same epoch have the same ring.
     pub epoch: u64,
 }
 
@@ -136,20 +143,20 @@ impl Default for PubSubRoute {
 }
 
 impl PubSubRoute {
-    /// All other ring members.
+    /// All members of the ring except this node.
     fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.ring.members().iter().copied().filter(|node| *node != self.local_node)
     }
 }
 
 impl PubSubRouter {
-    /// Switches to `route`.
+    /// Replaces the routing view, when the node learns of its first ring or of a new one.
     pub fn set_route(&mut self, route: PubSubRoute) {
         self.route = route;
         self.remote.update_unsynced(&self.route);
     }
 
-    /// The epoch of the current route.
+    /// The epoch of the ring that this router uses.
     pub fn epoch(&self) -> u64 {
         self.route.epoch
     }
@@ -192,17 +199,18 @@ impl PubSubRouter {
         self.local.subscriptions_of(subscriber, kind)
     }
 
-    /// The locally subscribed names that match `pattern`.
+    /// The channels or patterns of `kind` that this node's clients subscribe to and whose names match the
+    /// glob `pattern`.
     pub fn matching_names(&self, kind: SubscriptionKind, pattern: &[u8]) -> Vec<ChannelName> {
         self.local.names(kind, pattern)
     }
 
-    /// The number of locally subscribed names of each kind.
+    /// The number of distinct channels, patterns and shard channels that this node's clients subscribe to.
     pub fn counts(&self) -> ByKind<usize> {
         self.local.counts()
     }
 
-    /// The number of distinct patterns in the cluster.
+    /// The number of distinct patterns that clients subscribe to, on all nodes together.
     pub fn pattern_count(&self) -> usize {
         let mut all = self.local.names(SubscriptionKind::Pattern, b"*");
         all.extend(self.remote.patterns());
@@ -216,8 +224,8 @@ impl PubSubRouter {
         self.local.subscribers_by_name(kind, channel)
     }
 
-    /// The recipients of a message on `channel`. If this node is not a replica of the channel, the message
-    /// goes to all nodes.
+    /// The recipients of a message on `channel`. If this node is not a replica of the channel, it does not
+    /// know where the subscribers are, so the message goes to all nodes.
     pub fn recipients(&self, kind: SubscriptionKind, channel: &[u8]) -> Recipients {
         let local = self.local.subscribers_by_name(kind, channel);
         let clients = local.iter().map(|group| group.subscribers.len()).sum();
@@ -233,16 +241,18 @@ impl PubSubRouter {
         recipients
     }
 
-    /// The number of subscribers of channel `name`, excluding patterns. Complete only on a replica of the
-    /// channel.
+    /// The number of subscribers of channel `name`, excluding pattern subscribers. Only a replica of the
+    /// channel knows the subscribers on all other nodes, so elsewhere the number may be too low.
     pub fn subscriber_count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
         self.local.count(kind, name) + self.remote.count(&Topic::new(kind, name))
     }
 
-    /// Resyncs one worker's subscriptions to node `to`. `is_on_worker` selects that worker's clients.
+    /// Announces all subscriptions of one worker's clients to node `to` again (a resync). `worker` is the
+    /// index of that worker, `workers` is the number of workers on this node, and `is_on_worker` selects the
+    /// worker's clients.
     ///
     /// `send` returns `false` if a message cannot be sent. The resync then stops, and `to` continues to treat
-    /// this node's subscriptions as unknown and to forward every message to it.
+    /// this node's subscriptions as unknown and to forward every published message to this node.
     pub fn resync(
         &self,
         to: NodeId,
@@ -266,8 +276,8 @@ impl PubSubRouter {
         }
     }
 
-    /// Applies an announcement that node `from` sent over `source`: the start of a resync, a subscriber count
-    /// delta, or the end of a resync. Other messages are ignored.
+    /// Applies an announcement that node `from` sent over `source`: the start of a resync, a change of a
+    /// subscriber count, or the end of a resync. Other messages are ignored.
     pub fn apply(&mut self, source: AnnouncementSource, from: NodeId, message: &PubSubMessage<'_>) {
         self.remote.apply(source, from, message);
         if matches!(message, PubSubMessage::ResyncStart | PubSubMessage::ResyncEnd { .. }) {
@@ -275,7 +285,7 @@ impl PubSubRouter {
         }
     }
 
-    /// Drops the announcements received over `source`, which has closed.
+    /// Drops the announcements received over the link `source`, because that link has closed.
     pub fn remove_source(&mut self, source: AnnouncementSource) {
         self.remote.remove_source(source);
         self.remote.update_unsynced(&self.route);

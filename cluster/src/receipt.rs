@@ -1,10 +1,11 @@
-//! Write receipts: how many replicas have acknowledged a write, and which worker can report a newer count.
-//! `WAIT` is built on them.
+//! Write receipts, on which `WAIT` is built. A receipt states how many nodes have acknowledged a write so
+//! far, and which worker can be asked for an updated count.
 //!
-//! A receipt accompanies the outcome of every write, across nodes if the write was forwarded. If
-//! acknowledgments are still outstanding, it names an entry in the *ledger* of the coordinating worker, the
-//! table of acknowledgment counts of its recent writes. That worker
-//! [refreshes](crate::coordinator::Coordinator::refresh_receipt) the receipt on request.
+//! The outcome of every write comes with a receipt. If the write was forwarded to another node, that node
+//! sends the receipt back with its reply. Each worker keeps a *ledger*: a table with the acknowledgment
+//! counts of the recent writes that it has coordinated. While acknowledgments of a write are outstanding, the
+//! receipt names the write's entry in that ledger. On request, the worker
+//! [refreshes](crate::coordinator::Coordinator::refresh_receipt) the receipt with the entry's current count.
 
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader, put_option};
@@ -13,7 +14,8 @@ use crate::wire::{Malformed, Reader, put_option};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LedgerId {
     pub node: NodeId,
-    /// Differs after every restart, because entry numbers then begin again at zero.
+    /// Identifies the process. Entry numbers begin again at zero after a restart, so without this field an
+    /// old receipt could be mistaken for that of a new write.
     pub process: u64,
     pub worker: u16,
 }
@@ -31,7 +33,7 @@ pub struct LedgerRange {
 pub struct Receipt {
     /// At least this many nodes, fallbacks included, have acknowledged each row of each write.
     pub acked: u8,
-    /// The entries that track further acknowledgments; `None` if `acked` is final.
+    /// The ledger entries that track further acknowledgments; `None` if `acked` is final.
     pub pending: Option<LedgerRange>,
 }
 
@@ -51,9 +53,11 @@ impl Receipt {
         self.pending.map(|range| range.ledger)
     }
 
-    /// Combines two receipts into one that covers the writes of both. Its count is never higher than that of
-    /// either, but it can be lower: the merged range includes the entries between the two, and receipts of
-    /// different ledgers merge into a final count.
+    /// Combines two receipts into one that covers the writes of both, with the lower of the two counts.
+    ///
+    /// Refreshing the merged receipt never yields a higher count than refreshing the two separately, but it
+    /// can yield a lower one, for two reasons. The merged range also includes any unrelated entries between
+    /// the two ranges. And unless both receipts are pending in the same ledger, the merged count is final.
     #[must_use]
     pub fn merge(self, other: Receipt) -> Receipt {
         let ranges = self.pending.zip(other.pending).filter(|(a, b)| a.ledger == b.ledger);
@@ -62,7 +66,8 @@ impl Receipt {
         Receipt { acked: self.acked.min(other.acked), pending }
     }
 
-    /// Appends the count, then an optional node, process, worker, first entry and last entry.
+    /// Appends the encoded receipt to `out`: `acked`, and then, if the receipt is pending, the ledger ID
+    /// (node, process and worker) and the first and last entry numbers.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.acked);
         put_option(out, self.pending, |out, LedgerRange { ledger, first, last }| {

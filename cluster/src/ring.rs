@@ -2,16 +2,22 @@
 //! node computes the same one.
 //!
 //! This is consistent hashing with virtual nodes (vnodes), as in Dynamo (DeCandia et al. 2007, section 4.2)
-//! and Cassandra, but aligned to the slots of Redis Cluster. Every vnode is rounded clockwise to the end of
-//! the slot that it falls in, so each slot has exactly one preference list and routing is an array lookup.
+//! and Cassandra, but aligned to the slots of Redis Cluster. The position (token) of every vnode is rounded
+//! clockwise to the end of the slot that it falls in, so each slot has exactly one preference list and
+//! routing is an array lookup.
 //!
-//! Vnodes in the same slot are ordered by their full 128-bit tokens, then by node ID. Ordering by node ID
-//! alone would give every contested slot to the lower ID. In measurements, the busiest of 50 nodes was then
-//! primary for 1.33 times the mean (1.19 when ordered by token), and 406 of 1,000 nodes were primary for no
-//! slot at all.
+//! Vnodes in the same slot are ordered by their full 128-bit tokens, then by node ID. If they were ordered by
+//! node ID alone, the node with the lowest ID would always come first in such a slot. Measured with that
+//! ordering, the busiest of 50 nodes was the primary of 1.33 times the mean number of slots (1.19 times when
+//! ordered by token), and in a cluster of 1,000 nodes, 406 were not the primary of any slot.
 //!
-//! Placement is rack-aware, like Cassandra's `NetworkTopologyStrategy`: a preference list starts with the
-//! first node of each rack, and is then filled clockwise. A node without a rack counts as its own rack.
+//! Placement is rack-aware, like Cassandra's `NetworkTopologyStrategy`: walking clockwise from the slot, a
+//! preference list first takes the first node that it finds in each rack. Any remaining places go to the
+//! other nodes, in clockwise order. A node without a configured rack counts as a rack of its own.
+//!
+//! In this module, the *owners* of a slot are the nodes that a ring assigns it to, and its *primary* is the
+//! first of them, whether or not that node is up. During a ring transition, a preference list also contains
+//! the slot's *future owners*: the nodes that only the next ring assigns it to.
 
 mod coverage;
 mod joint;
@@ -29,8 +35,8 @@ pub use self::coverage::Coverage;
 pub const VNODES_DEFAULT: u32 = 150;
 /// Maximum number of vnodes per node.
 pub const VNODES_MAX: u32 = 4_096;
-/// Maximum length of a preference list, including the future owners during a ring transition. Replica indexes
-/// are stored as the bits of a byte.
+/// Maximum length of a preference list, including the future owners during a ring transition. The limit is 8
+/// because a subset of a list is stored in one byte, with one bit per replica.
 pub const PREFERENCE_LIST_LEN_MAX: usize = 8;
 
 /// The attributes of a member that determine its position on the ring.
@@ -38,16 +44,18 @@ pub const PREFERENCE_LIST_LEN_MAX: usize = 8;
 pub struct RingMember {
     /// The node.
     pub id: NodeId,
-    /// Its failure domain. `None` counts as its own rack.
+    /// The node's failure domain. With `None`, the node counts as a rack of its own.
     pub rack: Option<String>,
-    /// Its weight, capped at [`VNODES_MAX`]. A member with 0 vnodes owns nothing.
+    /// The number of vnodes, which determines the node's share of the slots. Capped at [`VNODES_MAX`]. A
+    /// member with 0 vnodes owns nothing.
     pub vnodes: u32,
-    /// The node ID from which its tokens are derived: its own, or that of a node that it replaced.
+    /// The node ID from which the member's tokens are derived: either `id`, or the ID of a node that this
+    /// member has replaced.
     pub token_source: NodeId,
 }
 
 impl RingMember {
-    /// Creates a member with no rack and its own tokens.
+    /// Creates a member that has no rack, and whose tokens are derived from its own ID.
     #[must_use]
     pub fn new(id: NodeId, vnodes: u32) -> RingMember {
         RingMember { id, rack: None, vnodes, token_source: id }
@@ -77,7 +85,7 @@ pub struct SlotRange<'a> {
 }
 
 impl SlotRange<'_> {
-    /// The primary of the first slot (of all slots, in [`Ring::primary_ranges`]).
+    /// The primary of the first slot. In a range from [`Ring::primary_ranges`], all slots have this primary.
     #[must_use]
     pub fn primary(&self) -> Option<NodeId> {
         self.replicas.first().copied()
@@ -94,13 +102,13 @@ pub struct Ownership {
 }
 
 impl Ownership {
-    /// The primary slots as a share of the ring, 0.0 to 1.0.
+    /// The fraction of all slots that have the node as their primary, from 0.0 to 1.0.
     #[must_use]
     pub fn primary_share(&self) -> f64 {
         f64::from(self.primary_slots) / f64::from(SLOTS)
     }
 
-    /// The slots held as a share of the ring, 0.0 to 1.0.
+    /// The fraction of all slots that have the node in their preference list, from 0.0 to 1.0.
     #[must_use]
     pub fn replica_share(&self) -> f64 {
         f64::from(self.replica_slots) / f64::from(SLOTS)
@@ -117,13 +125,13 @@ struct Vnode {
 
 impl Vnode {
     fn slot(self) -> Slot {
-        // 14 bits always fit.
+        // The shift leaves 14 bits, which always fit in a `Slot`.
         Slot::try_from(self.token >> 114).unwrap_or(SLOTS - 1)
     }
 }
 
-/// The preference lists of all slots. Immutable and shared by the workers, and rebuilt when the membership
-/// changes.
+/// The preference lists of all slots. A ring is immutable and is shared by the workers. A new one is built
+/// when the membership changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ring {
     /// The members that have vnodes, sorted by ID.
@@ -132,13 +140,14 @@ pub struct Ring {
     vnodes: Vec<Vnode>,
     /// For each slot, the index of the first vnode clockwise from it.
     starts: Vec<u32>,
-    /// For each slot, the index of its preference list. Slots share few distinct lists, so this indirection
-    /// keeps the table small enough for the CPU cache.
+    /// For each slot, the index in `spans` of its preference list. There are usually far fewer distinct lists
+    /// than slots, so this indirection keeps the table small enough for the CPU cache.
     list_index: Vec<u16>,
     /// The distinct preference lists, concatenated.
     lists: Vec<NodeId>,
     /// The location of each list in `lists`.
     spans: Vec<Span>,
+    /// See [`Ring::replicas_per_slot`].
     list_len: usize,
 }
 
@@ -150,7 +159,8 @@ struct Span {
     masks: OwnerMasks,
 }
 
-/// The owners within a preference list, as bitmasks of replica indexes.
+/// Which nodes of a preference list own the slot in the current ring, and which in the next. Bit `i` of a
+/// mask stands for the node at index `i` of the list.
 ///
 /// A request needs a quorum of `old` and, during a ring transition, also a quorum of `new`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,9 +175,9 @@ impl Ring {
     /// Builds the ring of `members`, which may be in any order, with up to `replication_factor` replicas per
     /// slot.
     ///
-    /// With fewer members than the replication factor, every list contains all of them. For a duplicate ID,
-    /// the first entry is used. Takes about 20 ms for 50 members on one core in this workspace's `dev`
-    /// profile.
+    /// With fewer members than the replication factor, every preference list contains all members. If several
+    /// entries of `members` have the same ID, the first is used. Takes about 20 ms for 50 members on one core
+    /// in this workspace's `dev` profile.
     #[must_use]
     pub fn build(members: &[RingMember], replication_factor: usize) -> Ring {
         let mut by_id: BTreeMap<NodeId, &RingMember> = BTreeMap::new();
@@ -247,14 +257,15 @@ impl Ring {
         self.members.binary_search(&node).is_ok()
     }
 
-    /// The minimum number of owners per slot: `min(replication factor, members)`.
+    /// The number of owners per slot: `min(replication factor, members)`. During a ring transition, it is the
+    /// smaller of the numbers in the current and the next ring.
     #[must_use]
     pub fn replicas_per_slot(&self) -> usize {
         self.list_len
     }
 
-    /// The maximal slot ranges with a single primary, in ascending order. Used by CLUSTER SLOTS and CLUSTER
-    /// NODES.
+    /// The maximal slot ranges with a single primary, in ascending order. Used by `CLUSTER SLOTS` and
+    /// `CLUSTER NODES`.
     #[must_use]
     pub fn primary_ranges(&self) -> Vec<SlotRange<'_>> {
         self.runs(|left, right| left.first() == right.first())
@@ -262,8 +273,8 @@ impl Ring {
 
     /// The maximal slot ranges with the same set of replicas, in ascending order.
     ///
-    /// These allow scanning all keys with the fewest requests. There is a single range if the cluster is no
-    /// larger than the replication factor.
+    /// One request can cover a whole range, so these ranges allow scanning all keys with the fewest requests.
+    /// There is a single range if the cluster is no larger than the replication factor.
     #[must_use]
     pub fn replica_set_ranges(&self) -> Vec<SlotRange<'_>> {
         self.runs(|left, right| left.iter().all(|node| right.contains(node)))
@@ -280,6 +291,7 @@ impl Ring {
         owned
     }
 
+    /// Groups adjacent slots into ranges for as long as `is_same` holds for their preference lists.
     fn runs(&self, is_same: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Vec<SlotRange<'_>> {
         let mut runs: Vec<SlotRange<'_>> = Vec::new();
         for slot in 0..SLOTS {
@@ -293,8 +305,8 @@ impl Ring {
         runs
     }
 
-    /// Walks the vnodes once around the ring, clockwise from `slot`. Yields the member index and node of
-    /// each, so nodes repeat.
+    /// Walks the vnodes once around the ring, clockwise from `slot`. For each vnode, yields the index of its
+    /// node in `members` and the node's ID. A node therefore appears once for each of its vnodes.
     fn walk(&self, slot: Slot) -> impl Iterator<Item = (usize, NodeId)> + '_ {
         let start = self.starts.get(usize::from(slot)).map_or(0, |&start| start as usize);
         let (before, after) = self.vnodes.split_at_checked(start).unwrap_or((&[], &self.vnodes));
@@ -325,7 +337,8 @@ impl Ring {
 
     /// Adds a preference list and returns its index.
     fn add_list(&mut self, list: &[NodeId], masks: OwnerMasks) -> u16 {
-        // These cannot overflow: there are at most 2^14 lists, one per slot, each with at most 8 nodes.
+        // The conversions below cannot overflow: there are at most 2^14 lists, one per slot, each with at
+        // most 8 nodes.
         let index = u16::try_from(self.spans.len()).unwrap_or(u16::MAX);
         let start = u32::try_from(self.lists.len()).unwrap_or(u32::MAX);
         self.lists.extend(list);
@@ -334,8 +347,9 @@ impl Ring {
         index
     }
 
-    /// Computes the preference list of `slot`: the first clockwise node of each of `racks_needed` distinct
-    /// racks, then the skipped and following nodes in clockwise order.
+    /// Computes the preference list of `slot`. Walking clockwise, it takes each node whose rack is not in the
+    /// list yet, until the list has `racks_needed` racks. The remaining places go to the other nodes in
+    /// clockwise order, starting with those that were skipped. `racks` holds the rack number of each member.
     fn compute_list(&self, slot: Slot, racks: &[u32], racks_needed: usize) -> Vec<NodeId> {
         let (mut chosen, mut racks_seen, mut skipped) = (Vec::new(), Vec::new(), Vec::new());
         for (member, node) in self.walk(slot) {
@@ -378,8 +392,8 @@ fn assign_rack_numbers<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec
     members.map(|member| number(member.rack.as_deref())).collect()
 }
 
-/// The vnodes of `members`, sorted by token. Token `i` is `murmur3_x64_128(member.token_source ‖ i)`, both
-/// big-endian (u64, u32).
+/// The vnodes of `members`, sorted by token. Token `i` of a member is the MurmurHash3 (x64, 128 bits) of
+/// `member.token_source` (u64) followed by `i` (u32), both big-endian.
 fn place_vnodes<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<Vnode> {
     let mut vnodes = Vec::new();
     for (member, index) in members.zip(0u32..) {
@@ -395,7 +409,7 @@ fn place_vnodes<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<Vnode>
     vnodes
 }
 
-/// For each slot the index of the first vnode at or after it, clockwise.
+/// For each slot, the index of the first vnode at or after it, clockwise.
 fn starts(vnodes: &[Vnode]) -> Vec<u32> {
     let mut starts = Vec::with_capacity(usize::from(SLOTS));
     let mut numbered = (0u32..).zip(vnodes).peekable();

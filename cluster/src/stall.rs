@@ -1,15 +1,16 @@
 //! Stall detection for a peer link.
 //!
-//! TCP alone cannot detect a stall: the kernel of a frozen process still acknowledges data, and an idle link
-//! is legitimately silent. A link therefore sends a Ping once it has been silent for [`PING_AFTER`] while a
-//! caller is waiting. From then on the peer owes a reply, whatever other requests are outstanding, and the
-//! link counts as stalled until it makes progress.
+//! TCP alone cannot detect a stall: the kernel of a frozen process still acknowledges data, and silence is
+//! normal on an idle link. A node therefore sends a `Ping` message if it is waiting for the peer and the link
+//! has been silent for [`PING_AFTER`]. A healthy peer answers a `Ping` even if its other requests take long,
+//! so from then on the link counts as stalled until it makes progress.
 
 use std::time::Duration;
 
 use crate::time::MonoMicros;
 
-/// Time without progress after which a Ping is sent. It is resent on every later check.
+/// Time without progress after which a `Ping` is sent. Until the link makes progress, every later call of
+/// [`StallDetector::should_ping`] asks for another `Ping`.
 pub const PING_AFTER: Duration = Duration::from_millis(50);
 
 /// The stall detector of one link.
@@ -20,7 +21,8 @@ pub struct StallDetector {
 }
 
 impl StallDetector {
-    /// Records progress: bytes arrived from the peer, or a full socket accepted more data.
+    /// Records progress: bytes arrived from the peer, or a socket whose send buffer was full accepted more
+    /// data.
     pub fn record_progress(&mut self, now: MonoMicros) {
         *self = StallDetector { last_progress_at: now, stalled_since: None };
     }
@@ -30,7 +32,8 @@ impl StallDetector {
         self.last_progress_at
     }
 
-    /// Returns whether to send a Ping now. Call periodically while waiting for the peer.
+    /// Returns whether to send a `Ping` now, and if so marks the link as stalled. Call this periodically
+    /// while waiting for the peer.
     pub fn should_ping(&mut self, now: MonoMicros) -> bool {
         let should_ping = now.since(self.last_progress_at) >= PING_AFTER;
         if should_ping {
@@ -39,7 +42,7 @@ impl StallDetector {
         should_ping
     }
 
-    /// When the link stalled, that is, when the first unanswered Ping was due. `None` if it is not stalled.
+    /// When the link stalled, that is, when the first unanswered `Ping` was due. `None` if it is not stalled.
     pub fn stalled_since(&self) -> Option<MonoMicros> {
         self.stalled_since
     }
@@ -59,7 +62,7 @@ mod tests {
         let hour = MonoMicros(3_600_000 * MS);
         assert_eq!(detector.stalled_since(), None, "no caller has waited for the peer");
         assert!(detector.should_ping(hour));
-        assert!(detector.should_ping(hour + PING_AFTER), "the Ping is resent, because it may be lost");
+        assert!(detector.should_ping(hour + PING_AFTER), "the Ping is resent, because it may have been lost");
         assert_eq!(detector.stalled_since(), Some(hour));
         detector.record_progress(hour + PING_AFTER);
         assert_eq!(detector.stalled_since(), None);

@@ -1,15 +1,19 @@
 //! The expiry sweeper (active expiration): schedules and throttles the removal of expired rows.
 //!
 //! Once per interval, a pass processes the due entries of the expiry index ([`gyre_storage::Store::sweep`])
-//! in bounded steps. After each step the sweeper pauses in proportion to the step's duration, like Garage's
-//! tranquilizer (`background/tranquilizer.rs`), so it backs off when the disk or CPU is busy. Here the
-//! proportion drops from [`PAUSE_FACTOR_MAX`] to zero as the sweeper falls behind. A burst of expirations may
-//! take minutes to clear, since readers never see expired rows. But space must still be reclaimed if rows
-//! keep expiring faster than a throttled sweeper can remove them.
+//! in bounded steps. After each step the sweeper pauses in proportion to the step's duration, so it backs off
+//! when the disk or CPU is busy. The idea comes from the Garage object store (`background/tranquilizer.rs` in
+//! its source).
 //!
-//! A row is due once it has been expired for the allowed clock drift, because until then a reader's clock may
-//! still be before its expiry. The caller must pass a time that has been checked against the peers
-//! ([`crate::clock`]).
+//! In Gyre, the pause also depends on the sweeper's *lag*, which is how long the oldest entry of the step had
+//! been due. As the lag grows, the ratio of pause to duration drops from [`PAUSE_FACTOR_MAX`] to zero. It
+//! does no harm if a burst of expirations takes minutes to clear, because readers never see expired rows. But
+//! if rows keep expiring faster than a throttled sweeper removes them, it must speed up to reclaim their disk
+//! space.
+//!
+//! A row is due only when its expiry is at least the allowed clock drift in the past. Until then, a reader
+//! whose clock is behind may still regard the row as live. The caller must pass a wall-clock time that has
+//! been checked against the peers' clocks ([`crate::clock`]).
 //!
 //! The caller calls [`step`](Sweeper::step) after [`next_step_delay`](Sweeper::next_step_delay) has elapsed,
 //! and reports the result of each step with [`on_step_done`](Sweeper::on_step_done).
@@ -22,14 +26,14 @@ use crate::time::{MonoMicros, Now, UnixMillis};
 
 /// Default interval between the starts of two passes.
 pub const SWEEP_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
-/// Index entries per step. This is about a millisecond of work, which barely delays the commits that wait for
-/// a step's batch.
+/// Index entries per step. This is about a millisecond of work, so a step barely delays other commits that
+/// have to wait for its writes.
 pub const STEP_ENTRIES: usize = 64;
 /// The pause after a step when there is no lag, as a multiple of the step's duration.
 pub const PAUSE_FACTOR_MAX: f64 = 9.0;
 /// The lag at which the sweeper stops pausing.
 pub const LAG_MAX: Duration = Duration::from_secs(600);
-/// Maximum pause, even after a step that was delayed by a stalled disk.
+/// Maximum pause, even after a step that was delayed by an unresponsive disk.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Polling interval while a step is running.
 const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,9 +52,9 @@ pub struct SweepRequest {
 /// The sweeper's totals since startup, and its current lag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SweepStatus {
-    /// Index entries that were due.
+    /// Number of index entries that were due and have been processed.
     pub due: u64,
-    /// Rows that became tombstones.
+    /// Number of rows that became tombstones.
     pub swept: u64,
     /// Total size of those rows' values.
     pub bytes_freed: u64,
@@ -74,7 +78,7 @@ enum Phase {
     Idle { until: MonoMicros },
     /// Between two steps of the pass that began at `started_at`.
     Paused { until: MonoMicros, started_at: MonoMicros, pass: SweepPass },
-    /// A step is running.
+    /// A step of the pass that began at `started_at` is running. It sweeps rows that expired by `expired_by`.
     Running { started_at: MonoMicros, expired_by: UnixMillis },
 }
 
@@ -163,7 +167,7 @@ mod tests {
         Sweeper::new(SWEEP_INTERVAL_DEFAULT, DRIFT_MS, at(0).mono)
     }
 
-    /// The result of a step whose oldest entry expired at `oldest`, on the time scale of [`at`].
+    /// The result of a step whose oldest entry expired `oldest` milliseconds after the start of the test.
     fn result(oldest: u64, has_more: bool) -> Option<SweepStep> {
         Some(SweepStep {
             due: 10,

@@ -44,7 +44,7 @@ impl Sub for MonoMicros {
     }
 }
 
-/// A reading of both clocks, taken once per event-loop iteration.
+/// A reading of the monotonic clock and the wall clock, taken once per event-loop iteration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
     /// Monotonic time, for timeouts and latencies.

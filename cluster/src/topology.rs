@@ -1,9 +1,13 @@
 //! The topology: the cluster's membership and metadata, replicated to every node as a state-based CRDT.
 //!
-//! Merging keeps the latest [plan](Plan), which the owners decide by Paxos. It also keeps the greatest entry,
-//! [operator directive](Directive) and [expiry](MemberExpiry) of each member, and the greatest flush version
-//! of each database. Merging is therefore commutative, associative and idempotent: nodes that have received
-//! the same topologies agree, regardless of order.
+//! Merging two topologies keeps the later [plan](Plan), which is the assignment of the ring that the owners
+//! have decided by Paxos. For each member, it keeps the newer [entry](Member), the newer [operator
+//! directive](Directive) (a request that the member own a share of the ring, or leave) and the newer
+//! [expiry](MemberExpiry). For each database, it keeps the greater flush version. Merging is therefore
+//! commutative, associative and idempotent: nodes that have received the same topologies agree, regardless of
+//! the order in which they received them.
+//!
+//! A topology is encoded as follows. [`Plan`] and [`Member`] describe the individual fields.
 //!
 //! ```text
 //! format: u8 = 4 | cluster id: u128 | cluster name: text
@@ -14,13 +18,14 @@
 //!                  | rack: option of text | vnodes: u32 | build: text }
 //! directives: option of { hlc, node: u64 | replication factor: u8 }
 //!         u16 × { id, hlc, node: u64 | directive }
-//!   directive: 0 (own) followed by { rack: option of text | vnodes: u32 }, 1 (leave), or 2 (leave as dead)
+//!   directive: 0 (own a share of the ring) followed by { rack: option of text | vnodes: u32 },
+//!              1 (leave), or 2 (leave; the member is dead)
 //! flush versions: u16 × { database: u8 | hlc, node: u64 }
 //! expired members: u16 × { id, incarnation, rejoin incarnation: u64 }
 //! ```
-//! Integers are little-endian. A text is a length (u16) followed by its bytes. An address is a text and a
-//! port (u16). An option is the byte 0, or the byte 1 followed by the item. Lists are sorted by their first
-//! field.
+//! Integers are little-endian. `u16 × item` is a list: a count followed by that many items. A text is a
+//! length (u16) followed by its bytes. An address is a text and a port (u16). An option is the byte 0, or the
+//! byte 1 followed by the item. Lists are sorted by their first field.
 
 mod databases;
 mod directive;
@@ -66,7 +71,7 @@ pub struct Topology {
     pub directives: Directives,
     /// The flush version of each flushed database. Rows at or below it are deleted.
     pub flush_versions: BTreeMap<u8, Version>,
-    /// The members that have expired at some time.
+    /// The latest expiry of each member that has ever expired, even if the member has rejoined since.
     pub expiries: BTreeMap<NodeId, MemberExpiry>,
 }
 
@@ -210,16 +215,18 @@ impl Topology {
         Ok(changed)
     }
 
-    /// Admits a node that holds no data of this cluster. A new node is admitted as Joining. An owner that has
-    /// lost its disk regains its membership under a higher incarnation. Idempotent.
+    /// Admits a node that holds no data of this cluster. A new node is admitted in the state
+    /// [`MemberState::Joining`]. An owner that has lost its disk is readmitted under a higher incarnation
+    /// number. Repeating the call changes nothing.
     ///
     /// A returning owner must present an incarnation higher than the recorded one. Otherwise nothing changes,
-    /// and the node learns the recorded incarnation from the topology. New writes thus never share an
-    /// incarnation with writes from the lost disk.
+    /// and the node can look up the recorded incarnation in the topology and try again with a higher one. The
+    /// node therefore never writes under an incarnation that it used before it lost its disk.
     ///
     /// # Errors
-    /// [`TopologyError::IdAlreadyUsed`] if a member with this ID has left. Also
-    /// [`TopologyError::TooManyMembers`] and [`TopologyError::InvalidMember`].
+    /// [`TopologyError::IdAlreadyUsed`] if a member with this ID has left, [`TopologyError::TooManyMembers`]
+    /// if there is no room for a new member, and [`TopologyError::InvalidMember`] if a field of `member` is
+    /// out of range.
     pub fn admit(&mut self, member: &Member) -> Result<TopologyChanges, TopologyError> {
         let id = member.id;
         if !member.is_valid() {
@@ -235,14 +242,15 @@ impl Topology {
             _ => {}
         }
         let mut changed = TopologyChanges::default();
-        // The node's disk is empty, so it gets a new disk ID.
+        // The node's disk is empty, so it gets a new disk ID: the incarnation with which it is admitted.
         self.merge_member(&Member { disk_id: member.incarnation, ..member.clone() }, &mut changed);
         changed.expiries = self.rejoin_empty(id, member.incarnation);
         Ok(changed)
     }
 
-    /// Updates a member's entry from `current` after its process has restarted. The incarnation and disk ID
-    /// never decrease.
+    /// Replaces a member's entry with `current`, for example after the member's process has restarted. If the
+    /// entry changes but the incarnation does not, the entry's revision is incremented. The incarnation and
+    /// disk ID never decrease.
     ///
     /// # Errors
     /// [`TopologyError::NotAMember`], [`TopologyError::InvalidMember`].
@@ -368,7 +376,7 @@ impl Topology {
         Ok(())
     }
 
-    /// Keeps the greater of `member` and its existing entry.
+    /// Stores the entry `member`, unless the topology has an equal or newer entry for the same node.
     fn merge_member(&mut self, member: &Member, changed: &mut TopologyChanges) {
         match self.members.entry(member.id) {
             Entry::Vacant(vacant) => {

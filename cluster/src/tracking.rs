@@ -2,11 +2,13 @@
 //! which entries are stale.
 //!
 //! A key is registered before it is read, so that a concurrent write cannot be missed. As in Redis, a client
-//! receives one invalidation, and another only after it has read the key again. Local clients report the
-//! writes that go through this node, and the [control plane](crate::control) reports all others.
+//! receives one invalidation, and another only after it has read the key again. The sessions of this node's
+//! clients report their own writes to the table. The [control plane](crate::control) polls all nodes for
+//! changed keys, and so reports the writes that went through other nodes.
 //!
-//! A client that tracks prefixes (`BCAST`) is notified each time a replica stores a write. Notifying it only
-//! for the first replica would not be enough, because the others may still serve the old value at that point.
+//! A client that tracks prefixes (`BCAST`) is notified each time a replica stores a write. Notifying the
+//! client only when the first replica stores the write would not be enough, because the other replicas may
+//! still serve the old value at that point.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -17,19 +19,24 @@ use gyre_storage::{Hlc, KeyChange, KeyRef, Record, UnixMillis, Version};
 
 /// Default bound on the staleness of a client-side cache entry.
 pub const STALENESS_DEFAULT: Duration = Duration::from_secs(1);
-/// A batch of writes whose invalidations would be larger than this in total invalidates everything instead.
+/// Limit on the total size of the invalidations for one batch of writes. If a batch exceeds it, each client
+/// is instead told to discard its whole cache.
 const INVALIDATION_BYTES_MAX: usize = 32 << 20;
-/// The size that an invalidation counts in addition to its key's name.
+/// The number of bytes that each invalidation counts toward [`INVALIDATION_BYTES_MAX`], in addition to the
+/// length of its key's name.
 const INVALIDATION_OVERHEAD_BYTES: usize = 32;
-/// When a member stops reporting its writes, a table of up to this many entries is invalidated key by key.
-/// For a larger one, each client is told to discard its whole cache.
+/// When a member stops reporting its writes, all entries must be invalidated. If the table has at most this
+/// many entries, clients receive one invalidation per key. Otherwise each client is told to discard its whole
+/// cache.
 const NAMED_INVALIDATIONS_MAX: usize = 1 << 16;
 /// Key names up to this length need no size accounting, because the limit on the number of entries bounds
 /// their memory.
 const UNCOUNTED_NAME_BYTES_MAX: usize = 128;
-/// Limit on the total size of all longer key names. Beyond it, clients may not cache keys with such names.
+/// Limit on the total size of the tracked key names that are longer than [`UNCOUNTED_NAME_BYTES_MAX`]. Once
+/// the limit is reached, clients may not cache any further keys with such long names.
 const LONG_NAMES_BYTES_MAX: usize = 64 << 20;
-/// A sentinel version that is newer than any real one.
+/// Stands in for the version of a write whose real version is not known. It is newer than any real version,
+/// so such a write invalidates every cached value of its key.
 pub const UNKNOWN_VERSION: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
 
 /// Identifies a client connection, for client-side caching and for pub/sub. The caller assigns the IDs.
@@ -42,8 +49,8 @@ pub struct Invalidation {
     pub client: ClientId,
     /// The key to invalidate, or `None` for the client's whole cache.
     pub key: Option<Bytes>,
-    /// The database of the key, if the client is notified because of a prefix (`BCAST`) and may never have
-    /// read it.
+    /// The database of the key, if the client is notified because the key matches one of its prefixes
+    /// (`BCAST`), in which case the client may never have read the key. Otherwise `None`.
     pub broadcast_db: Option<u8>,
 }
 
@@ -75,9 +82,10 @@ pub struct TrackingTable {
     entries: BTreeMap<(u64, ClientId), Entry>,
     /// The sum of [`long_name_bytes`] over all entries.
     long_names_bytes: usize,
+    /// The entries whose cached value has an expiry time, as (expiry time, key hash, client).
     expiring: BTreeSet<(UnixMillis, u64, ClientId)>,
-    /// The `BCAST` prefixes of each client, which is notified of every matching key whether or not it has
-    /// read it.
+    /// The `BCAST` prefixes of each client. A client is notified of writes to every key that matches one of
+    /// its prefixes, even if it has never read the key.
     prefixes: BTreeMap<ClientId, Vec<Vec<u8>>>,
     /// Whether writes are being reported in time. While they are not, clients must not cache anything.
     is_up_to_date: bool,
@@ -85,9 +93,10 @@ pub struct TrackingTable {
 
 #[derive(Debug)]
 struct Entry {
-    /// The key's name, or empty if there was no space for it. The value is then never cached.
+    /// The key's name. Empty if storing the name would have exceeded [`LONG_NAMES_BYTES_MAX`], in which case
+    /// the client may not cache the value.
     name: Vec<u8>,
-    /// Number of reads in flight.
+    /// The number of reads of the key by this client that are in flight.
     reads: usize,
     /// The version of the newest write since the first of those reads began.
     newest_write: Version,
@@ -155,7 +164,8 @@ impl TrackingTable {
             Entry { name, reads: 0, newest_write, cached: None }
         };
         self.entries.entry(id).or_insert_with(new_entry).reads += 1;
-        // Hashes are random, so evicting the next entry is random eviction.
+        // Entries are ordered by key hash, so the entry after this one is effectively a random entry to
+        // evict.
         let next = || self.entries.range((Excluded(id), Unbounded)).next().or(self.entries.first_key_value());
         let evicted = is_full.then(next).flatten().map(|(&id, _)| id);
         evicted.and_then(|id| self.set_cached(id, None))
@@ -174,8 +184,10 @@ impl TrackingTable {
         now: UnixMillis,
     ) -> bool {
         let Some(entry) = self.entries.get_mut(&(key_hash, client)) else { return false };
-        // Only a plain record (one without per-actor cells or elements) has a version that covers all earlier
-        // writes. One actor's cell may be newer than an unseen write by another.
+        // If the record consists of just a register (a string value or a tombstone), its version supersedes
+        // all earlier writes. That is not so for counters, siblings and collections: one cell may be newer
+        // than a write to another cell that this read has missed. Such a record is given the version zero, so
+        // that any reported write invalidates it.
         let version = record.filter(|record| record.is_register_only()).map_or(Version::ZERO, Record::base);
         let is_fresh =
             record.is_some() && (entry.newest_write == Version::ZERO || entry.newest_write <= version);
@@ -190,8 +202,8 @@ impl TrackingTable {
         is_fresh
     }
 
-    /// Applies a batch of write notifications and the expiries up to `now`, and returns the resulting
-    /// invalidations.
+    /// Applies a batch of write notifications, and returns the resulting invalidations, including those of
+    /// cached values that have expired by `now`.
     pub fn apply_notifications(
         &mut self,
         notifications: &WriteNotifications,
@@ -205,7 +217,8 @@ impl TrackingTable {
         let changes = changes.iter().map(|KeyChange { db, key, version }| (KeyRef::new(*db, key), *version));
         let mut invalidations = self.on_writes(changes);
         if !self.is_up_to_date {
-            // The table does not know which keys `BCAST` clients have read in the meantime.
+            // Writes may be going unreported, and the table does not know which keys `BCAST` clients have
+            // cached, so those clients must discard their whole cache.
             invalidations.extend(self.prefixes.keys().map(|&client| Invalidation::all(client)));
         }
         while let Some(&(expiry, key_hash, client)) = self.expiring.first()
@@ -216,8 +229,9 @@ impl TrackingTable {
         invalidations
     }
 
-    /// Calls [`TrackingTable::on_write`] for each of `changes`, and bounds the total size of the invalidations
-    /// returned.
+    /// Calls [`TrackingTable::on_write`] for each of `changes`. If the invalidations would exceed
+    /// `INVALIDATION_BYTES_MAX` in total, returns one invalidation of the whole cache for each client
+    /// instead.
     pub fn on_writes<'a>(
         &mut self,
         changes: impl Iterator<Item = (KeyRef<'a>, Version)>,
@@ -283,9 +297,10 @@ impl TrackingTable {
         clients.into_iter().map(Invalidation::all).collect()
     }
 
-    /// Like [`TrackingTable::invalidate_all`], but sends one invalidation per key. The node-redis client
-    /// applies an invalidation of all keys only to the replies that it has already processed, so it would
-    /// still cache a reply that arrives just before the invalidation.
+    /// Like [`TrackingTable::invalidate_all`], but sends one invalidation per key. This is safer for the
+    /// node-redis client library. When it receives an invalidation of the whole cache, it discards only the
+    /// replies that it has already processed. A reply that arrived just before that invalidation and is
+    /// processed after it would therefore stay cached.
     fn invalidate_by_name(&mut self) -> Vec<Invalidation> {
         let cached = self.entries.iter().filter(|(_, entry)| entry.cached.is_some());
         let named = cached.map(|(&(_, client), entry)| Invalidation::key(client, entry.name.clone()));
@@ -294,8 +309,8 @@ impl TrackingTable {
         invalidations
     }
 
-    /// Sets the client's cached value for a key to `cached`. Returns an invalidation for the previous value,
-    /// if there was one.
+    /// Records that the client has cached `cached` for the entry `id`, which is a key hash and a client.
+    /// Returns an invalidation for the previous value, if there was one.
     fn set_cached(&mut self, id: (u64, ClientId), cached: Option<CachedValue>) -> Option<Invalidation> {
         let entry = self.entries.get_mut(&id)?;
         let previous = std::mem::replace(&mut entry.cached, cached);
@@ -339,7 +354,8 @@ mod tests {
         table
     }
 
-    /// Makes `client` read the record with timestamp `clock`, and runs `during_read` during the read.
+    /// Makes `client` read the record with timestamp `clock`, and calls `during_read` while the read is in
+    /// flight. Returns whether the client may cache the result.
     fn read(
         table: &mut TrackingTable,
         client: u128,

@@ -1,5 +1,5 @@
-//! Encoding primitives for the cluster's metadata records and handshakes. Little-endian and bounded, and
-//! decoding never panics.
+//! Encoding primitives for the cluster's metadata records and handshakes. Integers are little-endian, strings
+//! and lists have a maximum length, and decoding never panics.
 
 use gyre_storage::varint;
 pub(crate) use gyre_storage::varint::{length as varint_bytes, put as put_varint};
@@ -72,7 +72,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a string of at most `bytes_max` bytes written by [`put_text`].
+    /// Reads a string that [`put_text`] has written. Fails if it is longer than `bytes_max` bytes.
     pub(crate) fn text(&mut self, bytes_max: usize) -> Result<String, Malformed> {
         let length = usize::from(self.u16()?);
         let (text, rest) = self.bytes.split_at_checked(length).ok_or(Malformed)?;
@@ -83,8 +83,9 @@ impl<'a> Reader<'a> {
         std::str::from_utf8(text).map(str::to_owned).map_err(|_| Malformed)
     }
 
-    /// Reads a list of at most `count_max` items, prefixed by [`put_count`]. Allocates only as items are
-    /// decoded.
+    /// Reads an item count that [`put_count`] has written, and then that many items. Fails if the count
+    /// exceeds `count_max`. Memory is allocated only as items are decoded, so a false count cannot cause a
+    /// large allocation.
     pub(crate) fn list<T>(
         &mut self,
         count_max: usize,

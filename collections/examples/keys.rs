@@ -1,5 +1,5 @@
 //! Runs commands on in-memory keys, for differential testing against `redis-server`. Each input line is one
-//! command with hex-encoded arguments. An empty line deletes all keys.
+//! command, whose name and arguments are hex-encoded and separated by spaces. An empty line deletes all keys.
 
 use std::io::{self, BufRead, Write};
 
@@ -28,7 +28,7 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-/// Formats a reply with one token per value.
+/// Formats a reply as one line of space-separated values, each prefixed with a RESP type character.
 fn format_reply(reply: &CollectionReply) -> String {
     match reply {
         CollectionReply::Nil | CollectionReply::NilArray => "_".to_owned(),

@@ -1,6 +1,8 @@
 //! Set algebra: commands that combine several sets, and may store the result at another key.
 //!
-//! Sources may be of different kinds, so that sorted sets can be combined with sets.
+//! The input keys of a command are its *sources*. The sorted set commands, such as `ZINTER`, share the
+//! helpers in this module and accept both sets and sorted sets, so the sources of one command may be of
+//! different kinds.
 
 use std::collections::BTreeSet;
 
@@ -83,7 +85,7 @@ fn store_as_set<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResul
     )
 }
 
-/// Finds the keys in `numkeys key … [options]`.
+/// Finds the positions of the keys in arguments of the form `numkeys key … [options]`.
 fn numkeys_positions(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
     let (numkeys, rest) = args.split_first().ok_or(CollectionError::SYNTAX)?;
     let numkeys = at_least(1, numkeys, "ERR numkeys should be greater than 0")?;
@@ -107,7 +109,8 @@ impl<'a> Source<'a> {
         kind.map(|kind| Source { key, kind }).ok_or(CollectionError::WRONG_TYPE)
     }
 
-    /// The element with the same name as `element`. The element ID of a name does not depend on the kind.
+    /// This source's element that has the same name as `element`, if any. `element` may come from another
+    /// kind of collection: the `raw` field of an element ID depends only on the name, and not on the kind.
     pub(crate) fn get(self, element: &Element) -> Option<&'a Element> {
         self.key.get_by_id(ElementId { kind: self.kind, raw: element.id.raw })
     }

@@ -1,5 +1,5 @@
-//! Argument parsing: option names, and numbers by Redis's rules. [`extended`](crate::extended) parses
-//! extended-precision floats.
+//! Parsing of command arguments: option names and numbers. Numbers are parsed by Redis's rules.
+//! [`extended`](crate::extended) parses extended-precision floats.
 
 use std::ops::Range;
 
@@ -21,6 +21,7 @@ pub(crate) fn integer(arg: &[u8]) -> Result<i64, CollectionError> {
 
 /// Parses a signed 64-bit integer that can be negated without overflow.
 pub(crate) fn negatable(arg: &[u8]) -> Result<i64, CollectionError> {
+    // The wording, including the missing "be", is Redis's.
     let message =
         "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
     integer(arg)
@@ -33,7 +34,7 @@ pub(crate) fn at_least(min: i64, arg: &[u8], message: &'static str) -> Result<us
     number.and_then(|number| usize::try_from(number).ok()).ok_or(CollectionError::text(message))
 }
 
-/// Parses a non-negative element count.
+/// Parses a non-negative element count. Zero is valid, although Redis's error message says "positive".
 pub(crate) fn count(arg: &[u8]) -> Result<usize, CollectionError> {
     at_least(0, arg, "ERR value is out of range, must be positive")
 }
@@ -43,13 +44,14 @@ pub(crate) fn magnitude(size: i64) -> usize {
     usize::try_from(size.unsigned_abs()).unwrap_or(usize::MAX)
 }
 
-/// Resolves `index` among `length` elements. Negative indexes count from the end; `None` if that is before
-/// the first element.
+/// Converts `index` to a rank, that is, a zero-based position in a collection of `length` elements. A
+/// negative index counts from the end. Returns `None` if it points before the first element.
 pub(crate) fn rank(index: i64, length: usize) -> Option<usize> {
     if index < 0 { length.checked_sub(magnitude(index)) } else { Some(magnitude(index)) }
 }
 
-/// Resolves the inclusive range from `start` to `stop` among `length` elements.
+/// Converts the inclusive range of indexes from `start` to `stop` to a range of ranks in a collection of
+/// `length` elements.
 pub(crate) fn ranks(start: i64, stop: i64, length: usize) -> Range<usize> {
     let end = rank(stop, length).map_or(0, |stop| stop.saturating_add(1).min(length));
     rank(start, length).unwrap_or(0).min(end)..end
@@ -63,12 +65,12 @@ pub(crate) fn double(arg: &[u8]) -> Result<f64, CollectionError> {
     }
 }
 
-/// Parses a range bound. Redis is lenient here: a value that overflows is infinite.
+/// Parses the minimum or maximum of a score range. Redis is lenient here: a value that overflows is infinite.
 pub(crate) fn bound(arg: &[u8]) -> Option<f64> {
     parse_lenient(arg).map(|(number, _)| number)
 }
 
-/// Parses a weight for `SORT`.
+/// Parses the number by which `SORT` orders an element.
 pub(crate) fn weight(arg: &[u8]) -> Option<f64> {
     parse_lenient(arg)
         .filter(|(number, is_out_of_range)| !is_out_of_range && !number.is_subnormal())

@@ -28,7 +28,8 @@ pub fn to_rdb(key: &KeyWriteSet) -> Option<Value> {
 /// Checks that `value` is within the limits on streams. Call it before [`from_rdb`].
 ///
 /// # Errors
-/// A group or consumer name is too long, or is repeated in too many pending entries.
+/// A group or consumer name is too long, or the copies of the consumer names, one of which is stored in each
+/// pending entry, would take too much space.
 pub fn check_restorable(value: &Value) -> Result<(), CollectionError> {
     let Value::Stream(stream) = value else { return Ok(()) };
     for group in &stream.groups {
@@ -42,8 +43,8 @@ pub fn check_restorable(value: &Value) -> Result<(), CollectionError> {
     check_pending(owners.map(|consumer| consumer.name.as_slice()))
 }
 
-/// Converts `value` to the elements to [store](crate::replace_args) at `now`. If `value` is a string, returns
-/// it as the `Err`.
+/// Converts `value` to a collection that can be stored with [`replace_args`](crate::replace_args). `now` is
+/// the current time. If `value` is a string rather than a collection, returns the string as the `Err`.
 pub fn from_rdb(value: Value, now: UnixMillis) -> Result<NewCollection, Vec<u8>> {
     let unnamed = |value: Vec<u8>| (Vec::new(), value);
     let without_value = |name: Vec<u8>| (name, Vec::new());
@@ -104,8 +105,6 @@ mod tests {
         ) {
             let commands: Vec<String> = [String::from("xadd key 1-1 a 1")].into_iter().chain(commands).collect();
             let (before, mut after) = dump_before_and_after_restore(&commands);
-            // The last active time of a consumer without pending entries is not checked: Redis 7.0 RDB files
-            // do not record it.
             prop_assert!(matches!(after, Some(Value::Stream(_))));
             if let Some(Value::Stream(stream)) = &mut after {
                 prop_assert!(stream.entries.iter().all(|entry| entry.id <= stream.last_id));

@@ -1,30 +1,32 @@
 //! Extended-precision floats with a 64-bit mantissa: the x86-64 `long double` that Redis uses for
-//! INCRBYFLOAT.
+//! `INCRBYFLOAT`.
 //!
-//! Every replica on every architecture must produce the same text, and that text should match Redis's. For
-//! example, 10.5 + 0.1 is 10.6 in Redis, which 53-bit floats would match only by luck of formatting. The
+//! Every replica, on every CPU architecture, must produce the same text for a sum, and that text should match
+//! Redis's. An `f64`, with its 53-bit mantissa, is not precise enough: Redis prints 10.5 + 0.1 as 10.6,
+//! whereas the `f64` sum, printed with the same 17 decimals, is 10.59999999999999964. The `long double`
 //! arithmetic is therefore emulated in software, and results are formatted like `printf("%.17Lf")` with
 //! trailing zeros removed.
 
 use rustc_apfloat::ieee::X87DoubleExtended;
 use rustc_apfloat::{Float, Round};
 
-/// Redis parses at most this many bytes as a float (`MAX_LONG_DOUBLE_CHARS`, terminator included).
+/// Redis parses at most this many bytes as a float (its buffer of `MAX_LONG_DOUBLE_CHARS` bytes, minus one
+/// for the terminating zero byte).
 const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
 /// Number of decimals printed before trailing zeros are removed.
 const DECIMALS: usize = 17;
 /// The biased exponent at which a `long double` equals its mantissa read as an integer.
 const INTEGER_EXPONENT: i128 = 16_383 + 63;
 
-/// An INCRBYFLOAT operand. Infinity can be parsed, but any sum with it is rejected.
+/// An operand of `INCRBYFLOAT`. Infinity can be parsed, but any sum with it is rejected.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Extended(X87DoubleExtended);
 
 impl Extended {
     pub const ZERO: Extended = Extended(X87DoubleExtended::ZERO);
 
-    /// Parses like Redis's `string2ld`: the whole input, without spaces. Accepts `0x1.8p3` and `inf`, and
-    /// rejects `nan` and out-of-range values.
+    /// Parses like Redis's `string2ld`: the whole input must be a number, with no surrounding spaces. Accepts
+    /// `0x1.8p3` and `inf`, and rejects `nan` and out-of-range values.
     pub fn parse(text: &[u8]) -> Option<Extended> {
         let text = std::str::from_utf8(text).ok().filter(|text| text.len() <= TEXT_BYTES_MAX)?;
         let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text).to_ascii_lowercase();
@@ -34,7 +36,8 @@ impl Extended {
         let is_hexadecimal = unsigned.starts_with("0x");
         let exponent =
             unsigned.split_once(if is_hexadecimal { 'p' } else { 'e' }).map(|(_, exponent)| exponent);
-        // The underlying parser accepts `nan` and `1e`, and rejects hexadecimal numbers without an exponent.
+        // Unlike Redis, the parser of `rustc_apfloat` accepts `nan` and `1e`, so reject those here. It also
+        // requires an exponent in hexadecimal numbers, so `p0` is appended below if there is none.
         if !unsigned.starts_with(|first: char| first.is_ascii_digit() || first == '.')
             || exponent.is_some_and(|exponent| !exponent.ends_with(|last: char| last.is_ascii_digit()))
         {
@@ -78,7 +81,7 @@ fn fraction_text(mantissa: u128, shift: u32) -> String {
             let remainder = exact & (half | (half - 1));
             truncated + u128::from(remainder > half || remainder == half && truncated & 1 == 1)
         }
-        // `exact` has at most 121 bits, so it rounds to zero.
+        // `exact` has at most 121 bits, so after a larger shift the result rounds to zero.
         _ => 0,
     };
     let text = format!("{scaled:018}");
@@ -117,7 +120,7 @@ mod tests {
         assert!(Extended::parse(&[b'1'; 4_932]).is_some());
     }
 
-    /// The right column has the replies of redis-server 7.0.15 on x86-64.
+    /// Each line of the data file has two operands, and the sum that `redis-server` 7.0.15 returns on x86-64.
     #[test]
     fn sums_print_as_in_redis() {
         include_str!("testdata/incrbyfloat.txt").lines().filter(|line| !line.starts_with('#')).for_each(

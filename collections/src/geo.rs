@@ -1,7 +1,8 @@
 //! Geospatial commands (`GEOADD` and others), which store positions as sorted set scores.
 //!
-//! A score is a 52-bit geohash that interleaves 26 bits each of longitude and latitude. A square of the map
-//! is therefore a score range, and a search reads only a few ranges: see [`geohash`](crate::geohash).
+//! A score is a 52-bit geohash that interleaves 26 bits each of longitude and latitude. The scores that share
+//! a prefix therefore form a rectangle on the map, called a *geohash cell*, and a search reads only the score
+//! ranges of a few such cells: see [`geohash`](crate::geohash).
 
 use gyre_storage::Element;
 
@@ -26,7 +27,8 @@ pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
     SingleKeyCommand { name: "georadiusbymember_ro", run: georadiusbymember },
 ];
 
-/// `GEORADIUS` and `GEORADIUSBYMEMBER` are also listed here, because they can store their result.
+/// The commands that can store their result at another key. `GEORADIUS` and `GEORADIUSBYMEMBER` do so only
+/// with `STORE` or `STOREDIST`, so they are in [`COMMANDS`] as well.
 pub(crate) const MULTI_KEY_COMMANDS: &[MultiKeyCommand] = &[
     MultiKeyCommand { name: "geosearchstore", keys: destination_and_one_source, run: geosearchstore },
     MultiKeyCommand {
@@ -167,7 +169,8 @@ fn search_from_member(
     search.run(key)
 }
 
-/// Finds the keys in `source … [STORE destination | STOREDIST destination]`. The last destination wins.
+/// Finds the positions of the keys in the arguments of `GEORADIUS` or `GEORADIUSBYMEMBER`: `source … [STORE
+/// destination | STOREDIST destination]`. If several destinations are given, the last one is used.
 fn radius_keys(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
     let (mut destination, mut options) = (None, args.iter().enumerate().skip(4));
     while let Some((_, option)) = options.next() {
@@ -191,7 +194,7 @@ fn source(keys: &[KeyWriteSet]) -> Result<&KeyWriteSet, CollectionError> {
 #[derive(Clone, Copy, Debug)]
 enum Center {
     At(Point),
-    /// The center is a member, but the key does not exist.
+    /// The search is to be centered on a member, but the key does not exist, so the result is empty.
     MissingKey,
 }
 
@@ -218,7 +221,7 @@ struct Search {
     /// Whether the center and shape come from options, as in `GEOSEARCH`, and not from positional arguments.
     is_geosearch: bool,
     center: Option<Center>,
-    /// The shape, and the length of its unit in meters.
+    /// The search area, and the number of meters in the distance unit that the command uses.
     shape: Option<(Shape, f64)>,
     /// Whether the `STORE` and `STOREDIST` options with a destination are allowed.
     may_store: bool,
@@ -227,14 +230,17 @@ struct Search {
     with_distance: bool,
     with_hash: bool,
     with_coordinates: bool,
+    /// Whether the order by distance is `DESC` rather than `ASC`. `None` if neither option was given.
     is_descending: Option<bool>,
     count: Option<usize>,
+    /// The `ANY` option: stop at the first `count` matches, instead of finding the nearest ones.
     is_any: bool,
 }
 
 impl Search {
     fn parse(&mut self, key: &KeyWriteSet, mut args: &[&[u8]]) -> Result<(), CollectionError> {
-        // A repeated center or shape of the same form replaces the first; a different form is an error.
+        // If an option for the center or the shape is repeated, the last one is used. Combining `FROMMEMBER`
+        // with `FROMLONLAT`, or `BYRADIUS` with `BYBOX`, is an error.
         let (mut from_member, mut from_point, mut by_radius, mut by_box) = (false, false, false, false);
         while let Some((option, rest)) = args.split_first() {
             args = rest;
@@ -325,7 +331,8 @@ impl Search {
         let count = self.count.unwrap_or(usize::MAX);
         let scan_limit = if self.is_any { count } else { usize::MAX };
         let (mut cells, center_cell) = (shape.cells(center), shape.center_cell(center));
-        // Like Redis, start at the center cell. This determines the results of ANY, and the default order.
+        // Like Redis, start with the geohash cell that contains the center. The order of the cells determines
+        // which members `ANY` returns, and the order of an unsorted reply.
         cells.sort_by_key(|cell| cell.end <= center_cell.start || center_cell.end <= cell.start);
         let mut found: Vec<(&Element, Point, f64)> = cells
             .into_iter()
@@ -339,7 +346,7 @@ impl Search {
             })
             .take(scan_limit)
             .collect();
-        // COUNT without ANY returns the nearest members.
+        // `COUNT` without `ANY` returns the nearest members.
         let is_sorted = self.count.is_some() && !self.is_any;
         if let Some(is_descending) = self.is_descending.or(is_sorted.then_some(false)) {
             found.sort_by(

@@ -1,4 +1,9 @@
 //! Geohash arithmetic: maps coordinates to sorted set scores, and search areas to score ranges.
+//!
+//! Each coordinate is *quantized*: its range is divided into [`STEPS`] equal steps, and the coordinate is
+//! replaced by the number of its step. A score interleaves the bits of the two step numbers. The points whose
+//! scores share a prefix form a rectangle on the map, called a *geohash cell* (unrelated to the cells of a
+//! record). A geohash cell is therefore a contiguous range of scores.
 
 use std::ops::Range;
 
@@ -7,13 +12,13 @@ const EARTH_RADIUS: f64 = 6_372_797.560_856;
 /// Half the length of the equator in meters, as in Redis.
 const HALF_EQUATOR: f64 = 20_037_726.37;
 const LONGITUDE_MAX: f64 = 180.0;
-/// The latitude limit of Web Mercator, at which the map is square.
+/// The highest latitude that can be stored. As in Redis, this is the limit of the Web Mercator projection.
 const LATITUDE_MAX: f64 = 85.051_128_78;
 /// Bits per coordinate in a score.
 const BITS: u32 = 26;
-/// 2 to the power of [`BITS`].
+/// The number of steps into which the range of each coordinate is divided: 2 to the power of [`BITS`].
 const STEPS: f64 = 67_108_864.0;
-/// Maximum number of score ranges that a search reads.
+/// Maximum number of geohash cells, and therefore of score ranges, that a search reads.
 const CELLS_MAX: usize = 16;
 
 /// A position on Earth, in degrees.
@@ -110,11 +115,14 @@ impl Shape {
         is_inside.then_some(distance)
     }
 
-    /// A few score ranges, in ascending order, that together cover the shape.
+    /// The score ranges, in ascending order, of at most [`CELLS_MAX`] geohash cells that together cover the
+    /// shape.
     pub(crate) fn cells(self, center: Point) -> Vec<Range<f64>> {
         let bounding_box = self.bounds(center);
-        // Subdivide the map as a quadtree whose squares are score prefixes. A coordinate at its maximum is
-        // one step beyond the map, so it needs one extra bit.
+        // Start with one cell for the whole map. Repeatedly split each cell into four and keep the quarters
+        // that overlap the bounding box, until there would be too many. A cell is represented by its score
+        // prefix. The maximum longitude or latitude has the step number `STEPS`, which does not fit in `BITS`
+        // bits, so start with one extra bit.
         let (mut squares, mut lower_bits) = (vec![0], BITS + 1);
         while let Some(bits) = lower_bits.checked_sub(1) {
             let quarters = squares.iter().flat_map(|square| (0..4).map(move |quarter| square << 2 | quarter));
@@ -129,8 +137,8 @@ impl Shape {
         squares.into_iter().map(|square| score(square)..score(square + 1)).collect()
     }
 
-    /// The score range of the geohash cell around `center` where Redis starts its search. The cell is about
-    /// as wide as the shape.
+    /// The score range of the geohash cell around `center` in which Redis starts its search. The cell is
+    /// about as wide as the shape.
     pub(crate) fn center_cell(self, center: Point) -> Range<f64> {
         let mut size = match self {
             Shape::Circle { radius } => radius,
@@ -178,12 +186,16 @@ impl Shape {
 /// A bounding box, as inclusive ranges of quantized latitude and longitude.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
+    /// The range of latitudes, or `None` if it is off the map.
     rows: Option<(u64, u64)>,
+    /// The range of longitudes, shifted by -360°, 0° and 360° to cover a box that crosses the antimeridian. A
+    /// shifted range that is off the map is `None`.
     columns: [Option<(u64, u64)>; 3],
 }
 
 impl Bounds {
-    /// Whether the box overlaps `square`, whose coordinates omit their `lower_bits` lowest bits.
+    /// Whether the box overlaps the geohash cell `cell`, which is given as a score prefix: a score without
+    /// the `lower_bits` lowest bits of each coordinate.
     fn overlaps(&self, square: u64, lower_bits: u32) -> bool {
         let is_in_range = |bits: u64, steps: Option<(u64, u64)>| {
             let number = u64::from(gather(bits));
@@ -220,7 +232,7 @@ mod tests {
             prop_assert!(Point::from_score(point.score()).distance(point) < 0.6);
         }
 
-        /// Includes searches across the date line and near the poles.
+        /// Includes searches across the antimeridian and near the poles.
         #[test]
         fn the_cells_cover_every_point_inside_the_shape(
             center in points(), point in points(), near in 0.0..1.0f64, size in 0.0..8.0f64, is_circle: bool,

@@ -5,11 +5,11 @@ use crate::CollectionError;
 /// Maximum length in bytes of a client's pattern, from its first `*` or `[` onward.
 const WILDCARD_PART_BYTES_MAX: usize = 512;
 
-/// Checks the complexity of a client's pattern. For each byte of the text, matching takes up to one step per
-/// pattern byte after the literal prefix.
+/// Checks that a client's pattern is not too expensive to match. Only the bytes from the first `*` or `[`
+/// onward are limited, because matching may scan them again for every byte of the text.
 ///
 /// # Errors
-/// The part of the pattern after its literal prefix is too long.
+/// The pattern is too long from its first `*` or `[` onward.
 pub fn check(pattern: &[u8]) -> Result<(), CollectionError> {
     let mut rest = pattern;
     loop {
@@ -31,9 +31,10 @@ pub fn check(pattern: &[u8]) -> Result<(), CollectionError> {
 /// `*` matches any bytes, `?` one byte, and `[abc]`, `[a-z]` or `[^a]` one byte of a class; `\` escapes the
 /// next byte. An unclosed class extends to the end of the pattern. Matching is bytewise and case-sensitive.
 ///
-/// Implements the language of Redis's `stringmatchlen` without recursion: it backtracks only to the latest
-/// `*`, so it takes O(pattern × text) time and constant stack. Redis reports no match beyond 1,000 nested
-/// stars (CVE-2024-31228), whereas such a pattern matches normally here.
+/// This function accepts the same patterns as Redis's `stringmatchlen`, but does not recurse. It backtracks
+/// only to the latest `*`, so it takes O(pattern × text) time and constant stack. To limit its recursion,
+/// Redis reports no match if a pattern needs more than 1,000 levels, one for each `*` (CVE-2024-31228). Such
+/// a pattern matches normally here.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     // Remembering only the latest star suffices: a later star can consume anything that an earlier one could.
     let (mut pattern, mut text) = (pattern, text);
@@ -76,8 +77,8 @@ fn skip_stars(pattern: &[u8]) -> &[u8] {
     pattern.get(stars..).unwrap_or_default()
 }
 
-/// Matches the first token of `pattern`, which is not a star, against `byte`. Returns the rest of the pattern
-/// on success.
+/// Matches `byte` against the first item of `pattern`: a `?`, a class, or a literal byte that may be escaped.
+/// The item must not be a star. Returns the rest of the pattern on success.
 fn match_token(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [] => None,
@@ -90,7 +91,8 @@ fn match_token(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     }
 }
 
-/// Returns whether `byte` is in the class, and the pattern after its `]`.
+/// `rest` is the pattern after the `[` or `[^` that opens a class. Returns whether the class lists `byte`,
+/// and the remainder of the pattern after the closing `]`.
 fn match_class(mut rest: &[u8], byte: u8) -> Option<(bool, &[u8])> {
     let mut inside = false;
     loop {
@@ -162,7 +164,8 @@ mod tests {
         }
     }
 
-    /// Naive reference matcher for `?`, `*` and literals. Takes exponential time, so use only on short texts.
+    /// Naive reference matcher for `?`, `*` and literals. It takes exponential time, so use it only on short
+    /// texts.
     fn reference_matches(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
             ([], []) => true,

@@ -1,11 +1,14 @@
 //! `PFADD`, `PFCOUNT` and `PFMERGE`: HyperLogLog cardinality estimation in 12 kB.
 //! [`gyre_storage::hyperloglog`] defines the format.
+//!
+//! In this module, a *register* is one of the small counters of a HyperLogLog, and not the cell of a string.
 
 use gyre_storage::hyperloglog::{HyperLogLog, HyperLogLogError, INDEX_BITS};
 
 use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
 
-/// Number of hash bits left after the register index. A register's maximum value is one more than this.
+/// The number of bits of an element's hash that are not used for the register index. A register's maximum
+/// value is one more than this number.
 const RANK_BITS: u32 = 64 - INDEX_BITS;
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
@@ -19,7 +22,7 @@ impl From<HyperLogLogError> for CollectionError {
     }
 }
 
-/// `PFADD [element …]`: 1 if the HyperLogLog was changed or created.
+/// `PFADD key [element …]`: 1 if the HyperLogLog was changed or created.
 fn pfadd(key: &mut KeyWriteSet, elements: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let is_changed = key.add_to_sketch(|sketch| {
         elements
@@ -30,7 +33,8 @@ fn pfadd(key: &mut KeyWriteSet, elements: &[&[u8]]) -> Result<CollectionReply, C
     Ok(CollectionReply::Integer(is_changed.into()))
 }
 
-/// The last step of `PFMERGE`: merges the encoded HyperLogLogs in `strings` into the key.
+/// The internal command `gyre.pfmerge`, which `PFMERGE` runs on its destination key after it has read the
+/// source keys. Merges the encoded HyperLogLogs in `strings` into the key.
 fn pfmerge(key: &mut KeyWriteSet, strings: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let others = union(strings)?;
     key.add_to_sketch(|sketch| sketch.merge(&others))?;
@@ -50,7 +54,8 @@ fn union(strings: &[&[u8]]) -> Result<HyperLogLog, CollectionError> {
     Ok(union)
 }
 
-/// An element's register index and rank: the position of the first 1 bit in the rest of its hash.
+/// An element's register index and rank. The low bits of the element's hash are the index, and the rank is
+/// the position of the first 1 bit among the remaining bits.
 fn register_and_rank(element: &[u8]) -> (usize, u8) {
     let hash = murmur(element);
     let index = usize::try_from(hash & ((1 << INDEX_BITS) - 1)).unwrap_or_default();
@@ -75,7 +80,8 @@ fn murmur(bytes: &[u8]) -> u64 {
     hash ^ hash >> 47
 }
 
-/// Ertl 2017, "New cardinality estimation algorithms for HyperLogLog sketches", algorithm 6.
+/// Estimates the cardinality by the method of Ertl 2017, "New cardinality estimation algorithms for
+/// HyperLogLog sketches", algorithm 6.
 fn estimate(registers: &HyperLogLog) -> u64 {
     let mut counts = [0u32; 64];
     for rank in registers.registers() {
@@ -139,7 +145,7 @@ mod tests {
 
     use super::*;
 
-    /// The encoded HyperLogLog of `element 1`, `element 2` and so on.
+    /// The encoded HyperLogLog of the strings `element N`, for each N in `numbers`.
     fn encode_range(numbers: std::ops::Range<u32>) -> Vec<u8> {
         let mut all = HyperLogLog::default();
         for number in numbers {
@@ -168,7 +174,7 @@ mod tests {
 
     #[test]
     fn the_sparse_encoding_of_redis_is_decoded() {
-        // PFADD key a b c
+        // The string that Redis stores for `PFADD key a b c`.
         let sparse = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80\x60\xf3\x80\x50\xb1\x84\x4b\xfb\x80\x42\x5a";
         assert_eq!(count(&[sparse]), Ok(3));
         let mut read = HyperLogLog::read(sparse).unwrap();

@@ -1,12 +1,13 @@
 //! Commands on hashes, sets, sorted sets, lists and streams, as pure functions of a key's elements.
 //!
-//! A single-key command runs on the node that received it if it only reads, and on the key's primary if it
-//! may write. It reads and modifies a write set ([`KeyWriteSet`]) and returns a reply. Its changes become one
-//! row, an element patch ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the command
-//! runs again, so it must depend only on its write set and its arguments.
+//! A single-key command that only reads runs on the node that received it, and one that may write runs on the
+//! key's primary. The command works on a [`KeyWriteSet`], which holds the key's elements and buffers the
+//! changes to them, and returns a reply. All of its changes become one row, which lists the changed elements
+//! ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the command runs again, so it must
+//! depend only on the `KeyWriteSet` and its arguments.
 //!
-//! A [multi-key command](MultiKeyCommand) runs on the node that received it. It only reads its source keys,
-//! and may return a value that replaces a destination key.
+//! A [multi-key command](MultiKeyCommand) runs on the node that received it. It reads its source keys without
+//! changing them, and may return a collection that the caller then stores at a destination key.
 
 mod algebra;
 mod args;
@@ -107,8 +108,9 @@ pub fn find(name: &[u8]) -> Option<SingleKeyCommand> {
     commands.find(|command| command.name.as_bytes().eq_ignore_ascii_case(name)).copied()
 }
 
-/// Looks up a multi-key command by name, ignoring case. `GEORADIUS` and `GEORADIUSBYMEMBER` are found both
-/// here, for all their forms, and by [`find`], for the forms that store nothing.
+/// Looks up a multi-key command by name, ignoring case. `GEORADIUS` and `GEORADIUSBYMEMBER` are both
+/// multi-key and single-key commands. The handler that this function returns supports all of their options,
+/// whereas the one that [`find`] returns rejects `STORE` and `STOREDIST`.
 pub fn find_multi_key(name: &[u8]) -> Option<MultiKeyCommand> {
     let mut commands = MULTI_KEY_COMMANDS.iter().copied().flatten();
     commands.find(|command| command.name.as_bytes().eq_ignore_ascii_case(name)).copied()

@@ -1,5 +1,6 @@
-//! Limits on commands whose cost is a product of two inputs (`docs/limits.md`). Commands check them before
-//! they change anything.
+//! Limits on commands whose cost is the product of two sizes, such as the length of a value and the number of
+//! times that a request names it (`docs/limits.md`). A command checks these limits before it changes
+//! anything.
 
 use std::collections::BTreeSet;
 
@@ -7,20 +8,22 @@ use gyre_storage::{Element, REPEATED_NAME_BYTES_MAX, repeated_name_bytes};
 
 use crate::CollectionError;
 
-/// Maximum number of bytes that repetitions of the same elements may add to a reply. Redis has no limit, and
-/// continues until it runs out of memory.
+/// Maximum number of bytes that repetitions of the same elements may add to a reply. Redis has no such limit,
+/// and keeps building the reply until it runs out of memory.
 pub(crate) const REPEATED_REPLY_BYTES_MAX: usize = 128 << 20;
 /// Maximum length of a consumer group or consumer name, in bytes.
 const STREAM_NAME_BYTES_MAX: usize = 1 << 10;
 
-/// Checks the size of a reply that contains `elements`, each taking `reply_bytes`. Only repetitions count:
-/// the rest is proportional to the stored data.
+/// Checks the size of a reply that contains `elements`. `reply_bytes` gives the size of one element in the
+/// reply. The first occurrence of each element does not count toward the limit, because a reply without
+/// repetitions is no larger than the stored collection.
 pub(crate) fn check_repetitions<'a>(
     elements: impl Iterator<Item = &'a Element> + Clone,
     reply_bytes: impl Fn(&Element) -> usize,
 ) -> Result<(), CollectionError> {
     let (mut seen, mut bytes) = (BTreeSet::new(), 0);
-    // Most replies are under the limit even with their repetitions, so skip the search for those.
+    // Most replies are under the limit even if every element is counted. In that case there is no need to
+    // find out which elements are repeated.
     let mut sums = elements.clone().scan(0, |sum, element| {
         *sum += reply_bytes(element);
         Some(*sum)
@@ -39,7 +42,7 @@ pub(crate) fn check_repetitions<'a>(
     Ok(())
 }
 
-/// Checks the name of a consumer group or a consumer.
+/// Checks that the name of a stream's consumer group or consumer is not too long.
 pub(crate) fn check_stream_name(name: &[u8]) -> Result<(), CollectionError> {
     if name.len() > STREAM_NAME_BYTES_MAX {
         return Err(CollectionError::text("ERR group or consumer name is too long: the limit is 1024 bytes"));
@@ -47,13 +50,14 @@ pub(crate) fn check_stream_name(name: &[u8]) -> Result<(), CollectionError> {
     Ok(())
 }
 
-/// Maximum number of entries that one command may assign to `consumer`, whose name is stored in each pending
-/// entry.
+/// Maximum number of stream entries that one command may assign to the consumer named `consumer`. Each
+/// pending entry stores a copy of that name, so a longer name allows fewer entries.
 pub(crate) fn pending_entries_max(consumer: &[u8]) -> usize {
     REPEATED_NAME_BYTES_MAX.checked_div(repeated_name_bytes(consumer, 1)).unwrap_or(usize::MAX)
 }
 
-/// Checks that one command may store a pending entry for each of `consumers`.
+/// Checks that the consumer names in the pending entries that one command stores do not take too much space
+/// in total. `consumers` yields the consumer name of each pending entry.
 pub(crate) fn check_pending<'a>(consumers: impl Iterator<Item = &'a [u8]>) -> Result<(), CollectionError> {
     if consumers.map(|name| repeated_name_bytes(name, 1)).sum::<usize>() > REPEATED_NAME_BYTES_MAX {
         return Err(CollectionError::text(

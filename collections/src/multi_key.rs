@@ -6,8 +6,8 @@ use gyre_storage::ElementKind;
 
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
-/// The handler of a multi-key command. `sources` are the keys that it reads, and `args` all of its
-/// arguments.
+/// The handler of a multi-key command. `sources` are the keys that it reads, and `args` are all of the
+/// command's arguments, including the key names.
 pub type MultiKeyHandler =
     fn(sources: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError>;
 
@@ -37,7 +37,7 @@ pub struct MultiKeyResult {
     pub store: Option<NewCollection>,
 }
 
-/// A new collection. If it has no elements, the destination is deleted.
+/// A collection to store at a destination key. If the collection has no elements, the key is deleted instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewCollection {
     pub kind: ElementKind,

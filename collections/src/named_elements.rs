@@ -1,5 +1,5 @@
-//! Commands that access only the elements named in their arguments, and so can run without loading all of a
-//! large collection.
+//! A table of the commands that access only the elements (hash fields or members) named in their arguments.
+//! Such a command can run without loading all of a large collection.
 
 use gyre_storage::{ElementId, ElementKind};
 
@@ -10,7 +10,8 @@ enum NameArgs {
     One(usize),
     /// All arguments.
     All,
-    /// After the options, the last argument of each group of this size.
+    /// The arguments after any leading [`OPTIONS`] form groups of this size, and the last argument of each
+    /// group is a name. For example, `ZADD` takes groups of two: `score member`.
     LastOf(usize),
     /// The first argument of each pair.
     FirstOfPair,
@@ -45,8 +46,8 @@ const NAMED_ELEMENT_COMMANDS: &[(&str, ElementKind, NameArgs)] = &[
 /// Options of `ZADD` and `GEOADD`.
 const OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
 
-/// The element IDs that the command `name` accesses with the arguments `args`, or a superset of them. `None`
-/// if the command may access unnamed elements.
+/// The element IDs that the command `name` accesses with the arguments `args`, or a superset of them. Returns
+/// `None` if the command may access elements that its arguments do not name.
 pub fn named_element_ids(name: &[u8], args: &[&[u8]]) -> Option<Vec<ElementId>> {
     let is = |arg: &[u8], name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
     let &(_, kind, names) = NAMED_ELEMENT_COMMANDS.iter().find(|(command, ..)| is(name, command))?;
@@ -72,6 +73,7 @@ mod tests {
     use crate::{KeyWriteSet, find};
 
     proptest! {
+        /// A projection is a partial copy of a collection, which contains only the requested elements.
         #[test]
         fn commands_behave_the_same_on_a_projection_of_the_named_elements(
             setup in prop_oneof![Just("hset"), Just("sadd"), Just("zadd")],

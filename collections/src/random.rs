@@ -10,9 +10,12 @@ use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
 const OUT_OF_RANGE: CollectionError = CollectionError::text("ERR value is out of range");
 
-/// Implements `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`, whose arguments are `[count [values_option]]`.
-/// Returns one element's name without a count, `count` distinct elements if it is positive, and `-count`
-/// elements with possible repeats if it is negative.
+/// Implements `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`, whose arguments after the key are
+/// `[count [values_option]]`. `values_option` is the keyword that adds each element's value to the reply,
+/// such as `WITHSCORES`, and `value_of` produces that value.
+///
+/// Without `count`, the reply is the name of one element. With a positive `count`, it lists up to `count`
+/// distinct elements. With a negative `count`, it lists `-count` elements, which may repeat.
 pub(crate) fn sample_reply(
     key: &mut KeyWriteSet,
     kind: ElementKind,
@@ -53,7 +56,8 @@ pub(crate) fn sample_reply(
     })
 }
 
-/// Samples `count` elements without replacement, or returns all if there are no more than that.
+/// Samples `count` elements without replacement, or returns all elements if the collection has at most
+/// `count`.
 pub(crate) fn sample_distinct(key: &mut KeyWriteSet, kind: ElementKind, count: usize) -> Vec<Element> {
     let length = key.len(kind);
     if count >= length {
@@ -73,7 +77,9 @@ pub(crate) fn sample_distinct(key: &mut KeyWriteSet, kind: ElementKind, count: u
     ranks.into_iter().filter_map(|rank| key.iter(kind, rank).next().cloned()).collect()
 }
 
-/// Samples `draws` elements with replacement. Returns none if the collection is empty.
+/// Samples `draws` elements with replacement. Returns no elements if the collection is empty. Fails if the
+/// sample would take more than [`REPEATED_REPLY_BYTES_MAX`], given that `bytes_of` is the size of an
+/// element's data.
 fn sample_with_replacement(
     key: &mut KeyWriteSet,
     kind: ElementKind,

@@ -1,5 +1,5 @@
-//! `gyre.replace`: an internal command that overwrites a key with a new collection, for RENAME, COPY, SORT
-//! STORE and similar commands. Clients cannot call it.
+//! `gyre.replace`: an internal command that overwrites a key with a new collection, on behalf of `RENAME`,
+//! `COPY`, `SORT … STORE` and similar commands. Clients cannot call it directly.
 
 use gyre_storage::{ElementKind, UnixMillis};
 
@@ -9,7 +9,7 @@ use crate::{CollectionError, CollectionReply, End, KeyWriteSet, NewCollection, S
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[SingleKeyCommand { name: "gyre.replace", run: replace }];
 
 /// Builds the arguments of `gyre.replace` that set a key to `collection` with `expiry`. With
-/// `only_if_absent`, the key must not exist yet.
+/// `only_if_absent`, the command leaves an existing key unchanged.
 pub fn replace_args(
     only_if_absent: bool,
     expiry: Option<UnixMillis>,
@@ -22,7 +22,8 @@ pub fn replace_args(
     head.into_iter().chain(elements).collect()
 }
 
-/// Replies OK, or nil if the key exists and the condition is `nx`.
+/// `gyre.replace key condition expiry kind [name value …]`, as built by [`replace_args`]. Replies OK, or nil
+/// if the key exists and `condition` is `nx`.
 fn replace(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [condition, expiry, kind, elements @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let kind = kind.first().and_then(|code| ElementKind::from_code(*code)).ok_or(CollectionError::SYNTAX)?;

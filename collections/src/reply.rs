@@ -14,9 +14,10 @@ pub enum CollectionReply {
     Ok,
     Integer(i64),
     Bytes(Vec<u8>),
-    /// A score.
+    /// The score of a sorted set member.
     Double(f64),
-    /// A coordinate, written with up to 17 decimals: a double in RESP3, a bulk string in RESP2.
+    /// A longitude or latitude, as text with up to 17 decimal places: a double in RESP3, a bulk string in
+    /// RESP2.
     Decimal(Vec<u8>),
     Array(Vec<CollectionReply>),
     /// Alternating names and values.
@@ -26,7 +27,7 @@ pub enum CollectionReply {
     Pairs(Vec<CollectionReply>),
 }
 
-/// A command error: Redis's error text, including its code.
+/// A command error: Redis's error text, including the leading error code, such as `ERR`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CollectionError(pub Cow<'static, str>);
 
@@ -34,8 +35,8 @@ impl CollectionError {
     pub const WRONG_TYPE: CollectionError =
         CollectionError::text("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub const SYNTAX: CollectionError = CollectionError::text("ERR syntax error");
-    /// A subcommand received invalid options. The caller, which knows the command's name, substitutes Redis's
-    /// exact message.
+    /// A subcommand received invalid options. The caller, which knows the command's name, replaces this error
+    /// with Redis's exact message.
     pub const INVALID_OPTIONS: CollectionError =
         CollectionError::text("ERR unknown subcommand or wrong number of arguments");
     pub const NOT_AN_INTEGER: CollectionError =
@@ -52,7 +53,8 @@ impl CollectionError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MalformedReply;
 
-/// Maximum nesting depth when decoding. No valid reply is deeper, so this only rejects malicious input.
+/// Maximum nesting depth of a reply that is being decoded. No valid reply is deeper, so this only rejects
+/// malicious input.
 const DEPTH_MAX: usize = 8;
 
 impl CollectionReply {
@@ -88,7 +90,7 @@ impl CollectionReply {
             }
     }
 
-    /// Appends the encoding in which replies are sent between nodes.
+    /// Appends the reply to `out`, in the binary format in which nodes send replies to each other.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let (code, children) = match self {
             CollectionReply::Nil => (0, None),
@@ -127,6 +129,8 @@ impl CollectionReply {
     }
 }
 
+/// Decodes one reply from the start of `rest`, and advances `rest` past it. The reply may be nested at most
+/// `levels_left` deep.
 fn take_reply(rest: &mut &[u8], depth: usize) -> Option<CollectionReply> {
     let (&code, after) = rest.split_first()?;
     *rest = after;

@@ -1,7 +1,8 @@
 //! `HSCAN`, `SSCAN`, `ZSCAN`.
 //!
-//! Elements are returned in element ID order, and the cursor is the position of the next one. The server
-//! therefore keeps no state between calls, and a full scan returns every element that exists throughout it.
+//! Elements are returned in the order of their element IDs, which are hashes of their names, and the cursor
+//! is a prefix of the next element's ID. The server therefore keeps no state between calls, and a full scan
+//! returns every element that exists from the start of the scan to its end.
 
 use gyre_storage::{Element, ElementId, ElementKind};
 
@@ -16,12 +17,12 @@ pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
 
 /// Collections with at most this many elements are returned in one call, as in Redis.
 const SINGLE_CALL_LEN_MAX: usize = 128;
-/// A cursor is the upper 52 bits of an element ID, because clients may parse it as a float. Elements that
-/// share these bits are returned together.
+/// A cursor is the upper 52 bits of an element ID, because clients may parse the cursor as a 64-bit float,
+/// which would round a much larger number. Elements that share these bits are returned together.
 const CURSOR_SHIFT: u32 = 128 - 52;
 const BAD_CURSOR: CollectionError = CollectionError::text("ERR invalid cursor");
 
-/// `HSCAN key cursor [MATCH pattern] [COUNT count]`: fields and values.
+/// `HSCAN key cursor [MATCH pattern] [COUNT count]`: returns fields and their values.
 fn hscan(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     scan(key, ElementKind::Hash, args, |field| Some(field.value().to_vec()))
 }
@@ -31,7 +32,7 @@ fn sscan(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Colle
     scan(key, ElementKind::Set, args, |_| None)
 }
 
-/// `ZSCAN key cursor [MATCH pattern] [COUNT count]`: members and scores.
+/// `ZSCAN key cursor [MATCH pattern] [COUNT count]`: returns members and their scores.
 fn zscan(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     scan(key, ElementKind::SortedSet, args, |member| Some(score::text(member.score())))
 }
@@ -104,7 +105,7 @@ impl<'a> Options<'a> {
 
 /// Parses an unsigned integer like C's `strtoul`: an empty string is 0, and -1 is the maximum.
 fn parse_cursor(arg: &[u8]) -> Result<u64, CollectionError> {
-    // Redis reads a C string.
+    // Redis treats the argument as a C string, which ends at the first zero byte.
     let (is_negative, digits) = match arg.split(|byte| *byte == 0).next().unwrap_or_default() {
         [] => return Ok(0),
         [b'-', digits @ ..] => (true, digits),

@@ -1,23 +1,23 @@
-//! Encodings of sorted set scores: in rows, and as text.
+//! The two encodings of a sorted set score: the binary one that is stored, and the text that clients see.
 
 use gyre_storage::score_key;
 
-/// The element value that stores `score`.
+/// Encodes `score` as the stored value of a sorted set member.
 pub(crate) fn encode(score: f64) -> [u8; 8] {
     score_key(score).to_be_bytes()
 }
 
-/// Formats `score` as Redis 7.2 does: the shortest text that round-trips.
+/// Formats `score` as Redis 7.2 does: as the shortest text that parses back to the same number.
 pub(crate) fn text(score: f64) -> Vec<u8> {
     if score.fract() == 0.0 && score.abs() <= 2f64.powi(62) {
         return format!("{score:.0}").into_bytes();
     }
-    // Such as `-1.25e-7`, or `inf`.
+    // This yields scientific notation, such as `-1.25e-7`, or else `inf` or `-inf`.
     let text = format!("{score:e}");
     let Some((digits, exponent)) = text.split_once('e') else { return text.into_bytes() };
     let exponent: i32 = exponent.parse().unwrap_or_default();
     let decimals = digits.split_once('.').map_or(0, |(_, decimals)| decimals.len());
-    // The exponent of the last digit.
+    // The power of ten that the last digit stands for: -9 in the example above.
     let last_digit_exponent = exponent - i32::try_from(decimals).unwrap_or_default();
     let is_plain = if last_digit_exponent < 0 {
         last_digit_exponent > -7 || exponent.abs() < 4

@@ -1,10 +1,12 @@
-//! `SORT` and `SORT_RO`. They can read other keys, which this crate cannot do, so they run in steps:
+//! `SORT` and `SORT_RO`. Their `BY` and `GET` options refer to other keys, which this crate cannot read. The
+//! commands therefore run in steps, and the caller reads those keys between the steps:
 //!
 //! 1. [`SortOptions::parse`] parses the arguments.
-//! 2. [`SortOptions::lookups`] lists the values to sort by (`BY`). The caller reads them.
-//! 3. [`SortOptions::run`] sorts, and determines the values to return (`GET`) for the elements within
-//!    `LIMIT`. The caller reads them.
-//! 4. [`SortResult::values`] builds the reply, or the list to store ([`SortOptions::store`]).
+//! 2. [`SortOptions::lookups`] lists the keys that hold the values to sort by (`BY`). The caller reads those
+//!    keys.
+//! 3. [`SortOptions::run`] sorts the elements and applies `LIMIT`. [`SortResult::lookups`] then lists the
+//!    keys that hold the values to return (`GET`), and the caller reads those keys too.
+//! 4. [`SortResult::values`] yields the values to reply with, or to store at the key [`SortOptions::store`].
 
 use std::cmp::Ordering;
 
@@ -22,14 +24,15 @@ pub struct SortOptions {
     /// The offset and count of `LIMIT`.
     limit: Option<(i64, i64)>,
     get: Vec<Get>,
-    /// The `STORE` destination. It becomes a list of the values, or is deleted if there are none. Missing
-    /// values are stored as empty strings.
+    /// The destination key of `STORE`. The key is set to a list of the resulting values, or is deleted if the
+    /// result is empty. Missing values are stored as empty strings.
     pub store: Option<Vec<u8>>,
-    /// Whether a script runs the command. If so, a set that would stay unsorted is returned in lexicographic
-    /// order.
+    /// Whether a script runs the command. If so, the members of a set are returned in lexicographic order
+    /// even if `BY` disables sorting, so that the script is deterministic.
     pub is_for_script: bool,
 }
 
+/// What the elements are sorted by.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum By {
     #[default]
@@ -39,6 +42,7 @@ enum By {
     Value(Pattern),
 }
 
+/// What one `GET` option returns for each element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Get {
     Element,
@@ -55,7 +59,8 @@ struct Pattern {
     field: Option<Vec<u8>>,
 }
 
-/// A value for the caller to read: a string, or a hash field. A key of another type counts as missing.
+/// Names a value that the caller must read: the string at `key`, or `field` of the hash at `key`. A key of
+/// another type counts as missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SortLookup {
     pub key: Vec<u8>,
@@ -109,7 +114,8 @@ impl SortOptions {
         Ok(options)
     }
 
-    /// The values to sort by, one for each element of the list, set or sorted set. Empty if none are needed.
+    /// The lookups of the values to sort by, one for each element of the list, set or sorted set. Empty
+    /// unless the command has a `BY` pattern with `*`.
     pub fn lookups(&self, source: &KeyWriteSet) -> Vec<SortLookup> {
         match (&self.by, kind(source)) {
             (By::Value(pattern), Ok(kind)) => {
@@ -130,7 +136,8 @@ impl SortOptions {
         }
     }
 
-    /// Sorts `source`. `weights` are the values of [`SortOptions::lookups`], in the same order.
+    /// Sorts `source`. `weights` are the values that the caller has read for [`SortOptions::lookups`], in the
+    /// same order.
     pub fn run(
         &self,
         source: &KeyWriteSet,
@@ -142,7 +149,8 @@ impl SortOptions {
         let first = usize::try_from(first).unwrap_or(0).min(length);
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(length - first);
         let all = || elements(source, kind, 0, usize::MAX);
-        // Stored results and results for scripts must be deterministic.
+        // A set has no defined order, but a result that is stored or returned to a script must be
+        // deterministic.
         let must_sort_set = kind == ElementKind::Set && (self.store.is_some() || self.is_for_script);
         let sorted: Vec<&[u8]> = match &self.by {
             By::Nothing if must_sort_set => self.sort(all().map(|element| (element, element)), Ord::cmp),
@@ -212,7 +220,7 @@ impl SortResult {
         })
     }
 
-    /// The values that the caller must read for the `GET` options.
+    /// The lookups that the caller must perform for the `GET` options.
     pub fn lookups(&self) -> Vec<SortLookup> {
         let patterns = |element| {
             self.get.iter().filter_map(move |get| match get {
@@ -223,8 +231,8 @@ impl SortResult {
         self.elements.iter().flat_map(|element| patterns(element)).collect()
     }
 
-    /// The values to return or store. `looked_up` are the values of [`SortResult::lookups`], in the same
-    /// order.
+    /// The values to return or store. `looked_up` are the values that the caller has read for
+    /// [`SortResult::lookups`], in the same order.
     pub fn values(self, looked_up: Vec<Option<Vec<u8>>>) -> Vec<Option<Vec<u8>>> {
         if self.get.is_empty() {
             return self.elements.into_iter().map(Some).collect();
@@ -279,7 +287,7 @@ fn kind(source: &KeyWriteSet) -> Result<ElementKind, CollectionError> {
     kinds.into_iter().find(|kind| source.check_kind(*kind).is_ok()).ok_or(CollectionError::WRONG_TYPE)
 }
 
-/// Up to `count` elements from index `first`; those of a sorted set in score order.
+/// Iterates over up to `count` elements, starting at index `first`. A sorted set is traversed in score order.
 fn elements(
     source: &KeyWriteSet,
     kind: ElementKind,
@@ -301,7 +309,9 @@ mod tests {
     use super::*;
     use crate::testing::{Keyspace, format_reply, split_args};
 
-    /// The reply to `SORT key options`, where key `w_b` has the value `b` and so on, but `w_c` is missing.
+    /// The reply to `SORT` with the arguments in `line`. A lookup of the key `w_<name>` yields `<name>`,
+    /// followed by the hash field if the lookup has one. The exception is the key `w_c`, which does not
+    /// exist.
     fn sort(keys: &Keyspace, line: &str) -> String {
         let args = split_args(line);
         let read = |lookups: Vec<SortLookup>| {

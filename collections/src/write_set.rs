@@ -17,14 +17,17 @@ use overlay::Overlay;
 /// writes.
 const UNCOMMITTED: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
 
-/// Bit shift of the time in a list element ID, which gives each millisecond 2^16 IDs.
+/// A list is ordered by element ID. The upper 64 bits of an ID are the element's *position*, and for a pushed
+/// element the lower 64 bits are the actor ID. A push derives the position from the current time in
+/// milliseconds, shifted left by this many bits, which leaves room for 2^16 pushes per millisecond.
 const LIST_ID_TIME_SHIFT: u32 = 16;
-/// Minimum gap between two list element IDs for inserting between them. In a smaller gap, two nodes might
-/// choose the same ID.
+/// An element is inserted between two list elements only if their IDs differ by at least this much. In a
+/// smaller gap, two nodes that insert concurrently might choose the same ID.
 const ID_GAP_MIN: u128 = 1 << 32;
 /// Number of elements fetched at a time when iterating backward.
 const REVERSE_BLOCK_LEN: usize = 64;
-/// Number of random picks that may hit removed elements before falling back to merging the overlay.
+/// How often [`KeyWriteSet::random`] draws from the key's original elements, in search of one that has not
+/// been removed. After that it draws from a copy with the changes applied, which is expensive to build.
 const RANDOM_ATTEMPTS_MAX: usize = 8;
 
 /// An end of a list.
@@ -35,7 +38,7 @@ pub enum End {
 }
 
 impl End {
-    /// The element ID that is farther toward this end.
+    /// Of two list positions, returns the one that is farther toward this end.
     fn farther(self, one: u64, other: u64) -> u64 {
         if self == End::Right { one.max(other) } else { one.min(other) }
     }
@@ -44,9 +47,12 @@ impl End {
 /// The bit position of the primary rank in an actor ID.
 const ACTOR_RANK_SHIFT: u32 = 60;
 
-/// The actor ID of the writer `writer_id` when it acts as a key's primary. `primary_rank` is its position
-/// in the key's preference list (0 for the first replica). Two nodes that act as the primary concurrently
-/// have different ranks.
+/// Builds the *actor ID* under which a node modifies a collection. Its top four bits are `primary_rank`, and
+/// the rest are the lower bits of `writer_id`.
+///
+/// `writer_id` is a random number that identifies the node's writes. The node changes it on every start, and
+/// after a write with an unknown outcome. `primary_rank` is the node's position in the key's preference list
+/// (0 for the first replica). Two nodes that act as the key's primary concurrently have different ranks.
 pub fn actor(writer_id: u64, primary_rank: usize) -> u64 {
     let primary_rank = u64::try_from(primary_rank).unwrap_or(u64::MAX).min(SHARED_RANK.into());
     writer_id << (u64::BITS - ACTOR_RANK_SHIFT) >> (u64::BITS - ACTOR_RANK_SHIFT)
@@ -57,8 +63,8 @@ pub fn actor(writer_id: u64, primary_rank: usize) -> u64 {
 #[derive(Clone, Copy, Debug)]
 pub struct CommandEnv {
     pub now: UnixMillis,
-    /// The writer's ID, from [`actor`]. It gives distinct element IDs to what two nodes add to a list or
-    /// stream concurrently.
+    /// The actor ID of the node that runs the command, from [`actor`]. It ensures that elements that two
+    /// nodes add to a list or stream concurrently get different element IDs.
     pub actor: u64,
     /// The seed of the command's random numbers.
     pub random_seed: u64,
@@ -73,7 +79,7 @@ pub struct KeyWriteSet {
     env: CommandEnv,
     /// The expiry before any change.
     expiry: Option<UnixMillis>,
-    /// The new expiry, if it was changed.
+    /// The new expiry, if it was changed. `Some(None)` means that the expiry was removed.
     new_expiry: Option<Option<UnixMillis>>,
 }
 
@@ -84,7 +90,8 @@ impl KeyWriteSet {
         KeyWriteSet { elements, string, env, expiry, new_expiry: None }
     }
 
-    /// Converts the changes to an element patch, which is empty if nothing changed.
+    /// Converts the changes to a [`Patch`], the form in which they are stored and replicated as one row. The
+    /// patch is empty if nothing changed.
     pub fn into_patch(self) -> Patch {
         let (mut patch, mut watermarks) = (Patch::default(), BTreeMap::new());
         let stream_watermarks = self.stream_watermarks();
@@ -95,7 +102,7 @@ impl KeyWriteSet {
             if let Some(element) = element {
                 patch.put(id, element.name(), element.value());
             } else if stream_watermarks.iter().any(|watermark| watermark.covers(id)) {
-                // Covered by a stream trim watermark, which is added below.
+                // This removal needs no tombstone, because a stream trim watermark (added below) covers it.
             } else if is_own && let Some((watermark_id, position)) = self.elements.trim_watermark_for(id) {
                 watermarks
                     .entry(watermark_id)
@@ -113,7 +120,8 @@ impl KeyWriteSet {
         patch
     }
 
-    /// The trim watermarks that can replace a stream's tombstones, if this command removed anything from it.
+    /// The trim watermarks that can replace a stream's tombstones, if this command removed anything from the
+    /// stream.
     fn stream_watermarks(&self) -> Vec<StreamTrim> {
         let has_removals = |kind: &ElementKind| {
             let mut changed = self.elements.changed();
@@ -123,7 +131,7 @@ impl KeyWriteSet {
         kinds.filter_map(|kind| self.elements.all().plan_stream_trim(kind, self.primary_rank())).collect()
     }
 
-    /// The actor that makes the changes.
+    /// The actor ID under which the changes are made. See [`actor`].
     pub(crate) fn actor(&self) -> u64 {
         self.env.actor
     }
@@ -133,14 +141,15 @@ impl KeyWriteSet {
         u8::try_from(self.env.actor >> ACTOR_RANK_SHIFT).unwrap_or(SHARED_RANK)
     }
 
-    /// Whether the key has no elements.
+    /// Whether the key holds no collection: it either holds a string or does not exist.
     pub fn is_empty(&self) -> bool {
         self.elements.kind().is_none()
     }
 
     /// Whether the key holds a string.
     pub fn is_string(&self) -> bool {
-        // An earlier command in the same write set may have created a HyperLogLog.
+        // An earlier command in the same write set may have created a HyperLogLog, which is stored as an
+        // element of kind `Sketch`, but which clients see as a string.
         self.string.is_some() || self.elements.len(ElementKind::Sketch) > 0
     }
 
@@ -154,8 +163,9 @@ impl KeyWriteSet {
         self.new_expiry = Some(expires_at);
     }
 
-    /// Finishes a command. A key without elements no longer exists, so its expiry is cleared and does not
-    /// apply to later writes.
+    /// Must be called after each command. If the command has removed the key's last element, the key no
+    /// longer exists. Its expiry is then cleared, so that it does not apply to what later commands write to
+    /// the key.
     pub fn finish_command(&mut self) {
         if self.is_absent() && self.new_expiry.unwrap_or(self.expiry).is_some() {
             self.new_expiry = Some(None);
@@ -184,10 +194,12 @@ impl KeyWriteSet {
         if is_wrong_type { Err(CollectionError::WRONG_TYPE) } else { Ok(()) }
     }
 
-    /// The key's HyperLogLog sketch, or `None` if the key does not exist.
+    /// The key's HyperLogLog, or `None` if the key does not exist. Each actor stores its additions in a
+    /// separate HyperLogLog, its *sketch*. The result combines all sketches, including this actor's
+    /// uncommitted one.
     ///
     /// # Errors
-    /// The key holds something other than a valid HyperLogLog.
+    /// Fails if the key holds something other than a valid HyperLogLog.
     pub fn sketch(&self) -> Result<Option<HyperLogLog>, CollectionError> {
         if !self.is_empty() {
             return Err(CollectionError::WRONG_TYPE);
@@ -207,8 +219,9 @@ impl KeyWriteSet {
         Ok(merged)
     }
 
-    /// Updates the key's HyperLogLog with `add`, which returns whether it changed the sketch passed to it.
-    /// Returns whether the HyperLogLog was changed or created.
+    /// Updates the key's HyperLogLog with `add`, a function that modifies a HyperLogLog and returns whether
+    /// it changed anything. Only this actor's sketch is written. Returns whether the key's HyperLogLog was
+    /// changed or created.
     pub fn add_to_sketch(&mut self, add: impl Fn(&mut HyperLogLog) -> bool) -> Result<bool, CollectionError> {
         let existing = self.sketch()?;
         let exists = existing.is_some();
@@ -234,8 +247,9 @@ impl KeyWriteSet {
         self.elements.len(kind)
     }
 
-    /// Iterates over the elements from `index`: in list order for a list, and otherwise in an arbitrary
-    /// but stable order.
+    /// Iterates over the elements of `kind` in the order of their IDs, starting at `index`. For a list or a
+    /// stream's entries, that is the order that clients see. For other collections, it is arbitrary but
+    /// stable.
     pub fn iter(&self, kind: ElementKind, index: usize) -> impl Iterator<Item = &Element> + Clone {
         self.elements.all().iter(kind, index)
     }
@@ -260,12 +274,13 @@ impl KeyWriteSet {
         self.elements.get(id)
     }
 
-    /// Number of elements before the ID `id`.
+    /// Number of elements of the same kind as `id` that have a lower ID.
     pub fn rank_of(&self, id: ElementId) -> usize {
         self.elements.all().rank_of(id)
     }
 
-    /// Sets a field's value, or adds a member (with an empty `value`). Returns whether it is new.
+    /// Sets a field's value, or adds a member (with an empty `value`). Returns whether the field or member is
+    /// new.
     pub fn put(&mut self, kind: ElementKind, name: &[u8], value: &[u8]) -> bool {
         let id = ElementId::named(kind, name);
         let existed = self.elements.get(id).is_some();
@@ -273,7 +288,7 @@ impl KeyWriteSet {
         !existed
     }
 
-    /// Adds a member without a value, unless it exists. Returns whether it is new.
+    /// Adds a member that has no value, unless the member exists. Returns whether it was added.
     pub fn add(&mut self, kind: ElementKind, name: &[u8]) -> bool {
         let id = ElementId::named(kind, name);
         let is_new = self.elements.get(id).is_none();
@@ -357,8 +372,8 @@ impl KeyWriteSet {
         self.elements.all().by_score(index)
     }
 
-    /// The partition point of `is_before` in a sorted set: the number of leading members, in order of score
-    /// and name, that satisfy it.
+    /// Counts the members of a sorted set for which `is_before(score, name)` is true, by binary search. As
+    /// with `slice::partition_point`, those members must precede all others in order of score and name.
     pub fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
         self.elements.all().score_rank(is_before)
     }
@@ -401,15 +416,16 @@ impl KeyWriteSet {
             self.relabel_around(index);
             return self.insert(index, value);
         }
-        // Offset the midpoint by the actor ID, because another node may insert into the same gap
-        // concurrently.
+        // Another node may insert into the same gap concurrently. Add an offset that depends on the actor ID
+        // to the midpoint, so that the two nodes choose different IDs.
         let position = before + gap / 2 + u128::from(self.env.actor) % (gap / 4);
         self.put_in_list(position, value);
     }
 
-    /// Relabels the list elements around `index` to widen the gaps between their IDs, using the smallest
-    /// window that has enough space. A larger window requires larger gaps, which amortizes the cost of
-    /// relabeling.
+    /// *Relabels* the list elements around `index`: gives them new, evenly spaced IDs, so that there is room
+    /// to insert between them. The window of relabeled elements doubles until its ID range is wide enough.
+    /// The more elements the window has, the wider the gaps must be, so an expensive relabeling makes room
+    /// for many inserts.
     fn relabel_around(&mut self, index: usize) {
         let length = self.len(ElementKind::List);
         let mut width = 8;
@@ -444,7 +460,7 @@ impl KeyWriteSet {
         }
     }
 
-    /// Sets the value of the list element with ID `position`.
+    /// Creates or overwrites the list element whose ID is `raw_id`.
     fn put_in_list(&mut self, position: u128, value: &[u8]) {
         self.put_by_id(ElementId { kind: ElementKind::List, raw: position }, b"", value);
     }

@@ -1,7 +1,8 @@
 """The redis-py reader of client_cache.py: reads two keys through the client-side cache until standard input is closed.
 
-Prints each value of the frequently written key, with the times at which it was first and last read, in milliseconds since the Unix
-epoch. At the end, prints how often the unchanged key was read.
+The key `cache:busy` is written frequently. Whenever its value changes, this script prints the previous value
+and the times at which that value was first and last read, in milliseconds since the Unix epoch. The key
+`cache:quiet` never changes. At the end, the script prints how often it has read that key.
 """
 
 import select
@@ -27,4 +28,4 @@ while not select.select([sys.stdin], [], [], 0)[0]:
         current, first_read_ms = value, now_ms
     last_read_ms = now_ms
     time.sleep(0.0005)
-print("quiet", quiet_reads, 0, flush=True)
+print("quiet", quiet_reads, 0, flush=True)  # the 0 is padding: client_cache.py expects three fields per line

@@ -1,6 +1,11 @@
-"""The runner for valkey-glide, an asyncio Python client with a Rust core: the shared test cases in standalone and cluster mode.
+"""The runner for valkey-glide, an asyncio Python client that is implemented mostly in Rust.
 
-The client uses RESP3, multiplexes one connection per node, and returns strings as bytes.
+It runs the test cases that are common to all clients, in standalone mode and in cluster mode. The client uses
+RESP3, sends all requests for a node over one connection, and returns strings as bytes.
+
+A runner is a program that runs test cases with one client (see `compat/README.md`). Each case receives a `job`
+(`harness.runner.Job`), which holds the settings of the run: for example, `job.entry` is the address of the
+node to connect to, and `job.many` is the number of keys or commands in bulk cases.
 """
 
 import asyncio
@@ -24,7 +29,7 @@ NX, XX = ConditionalChange.ONLY_IF_DOES_NOT_EXIST, ConditionalChange.ONLY_IF_EXI
 
 @contextlib.asynccontextmanager
 async def client(job, address=None, database=None):
-    """Opens the kind of client that the job names, and closes it on exit."""
+    """Opens the kind of client that `job.client` specifies, and closes it on exit."""
     host, port = split_address(address or job.entry)
     retry = BackoffStrategy(num_of_retries=5, factor=20, exponent_base=2)
     options = {"request_timeout": TIMEOUT_MS, "reconnect_strategy": retry, "client_name": "compat"}
@@ -113,7 +118,7 @@ async def set_case(job):
 
 
 async def strings_case(job):
-    """The other string commands and the commands on keys of any type."""
+    """String commands other than SET, and generic key commands such as TYPE, RENAME and COPY."""
     key, other = job.key("strings", "k"), job.key("strings", "other")
     async with client(job) as r:
         equal(await r.append(key, "Hello"), 5)
@@ -140,7 +145,7 @@ async def strings_case(job):
 
 
 async def collections_case(job):
-    """Hashes, sets, sorted sets and lists, and the commands on keys of any type."""
+    """Commands on hashes, sets, sorted sets and lists, and generic key commands such as TYPE and EXPIRE on them."""
     names = ("hash", "set", "zset", "list")
     keys = [job.key("collections", name) for name in names]
     async with client(job) as r:
@@ -250,7 +255,7 @@ async def unicode_case(job):
             equal(await r.delete([key]), 1)
 
 
-async def big_value(job, case, size):
+async def check_value_round_trip(job, case, size):
     """A value of `size` bytes is read back unchanged."""
     key, value = job.key(case), patterned_bytes(size)
     async with client(job) as r:
@@ -262,12 +267,12 @@ async def big_value(job, case, size):
 
 async def one_mib(job):
     """A value of 1 MiB."""
-    await big_value(job, "1mib", 1 << 20)
+    await check_value_round_trip(job, "1mib", 1 << 20)
 
 
-async def large_value(job):
+async def sixty_four_mib(job):
     """A value of 64 MiB."""
-    await big_value(job, "64mib", 64 << 20)
+    await check_value_round_trip(job, "64mib", 64 << 20)
 
 
 async def pipeline_case(job):
@@ -284,7 +289,7 @@ async def pipeline_case(job):
         equal(replies[0], "OK")
         equal(isinstance(replies[1], RequestError), True, "only the INCR of a non-number fails")
         equal(replies[2], b"text")
-        equal(sum(await batch(r, [("DEL", each) for each in [*keys, key]])), half + 1, "deleted")
+        equal(sum(await batch(r, [("DEL", each) for each in [*keys, key]])), half + 1, "keys deleted")
 
 
 async def expiry_case(job):
@@ -332,7 +337,10 @@ async def counters_case(job):
 
 
 async def mget_case(job):
-    """MSET and MGET on keys in many slots, which the cluster client splits by slot. MSETNX on keys in one slot."""
+    """MSET and MGET on keys in many slots, and MSETNX on keys in one slot.
+
+    The cluster client splits MSET and MGET into one command per slot.
+    """
     keys = [job.untagged_key("mget", i) for i in range(100)]
     a, b = job.key("mget", "a"), job.key("mget", "b")
     async with client(job) as r:
@@ -345,7 +353,7 @@ async def mget_case(job):
 
 
 async def del_exists_case(job):
-    """The counts of DEL, UNLINK, EXISTS and TOUCH."""
+    """DEL, UNLINK, EXISTS and TOUCH reply with the correct number of keys."""
     a, b, c, none = (job.untagged_key("del", i) for i in ("a", "b", "c", "none"))
     async with client(job) as r:
         await r.mset({a: "1", b: "2", c: "3"})
@@ -367,11 +375,11 @@ async def scan_case(job):
         equal(set(found) == expected, True, f"the {len(set(found))} keys found are the keys written")
         if not is_cluster(job):
             equal(len(found), len(expected), "keys found, including duplicates")
-        equal(sum(await batch(r, [("UNLINK", key.decode()) for key in expected])), len(expected), "unlinked")
+        equal(sum(await batch(r, [("UNLINK", key.decode()) for key in expected])), len(expected), "keys unlinked")
 
 
 async def scan_all(r, match):
-    """Returns the keys of a complete scan. Fails after 100,000 pages."""
+    """Returns the keys of a complete scan. Fails if the scan has not ended after 100,000 SCAN calls."""
     cursor = ClusterScanCursor() if isinstance(r, GlideClusterClient) else b"0"
     found = []
     for _ in range(100_000):
@@ -397,27 +405,27 @@ async def errors_case(job):
         equal(await r.delete([key]), 1)
 
 
-def route(job, r):
-    """Options that send a command to the entry node."""
+def route_to_entry(job, r):
+    """Keyword arguments that make a cluster client send a command to `job.entry`. A standalone client needs none."""
     return {"route": ByAddressRoute(*split_address(job.entry))} if isinstance(r, GlideClusterClient) else {}
 
 
 async def unknown_case(job):
     """An unknown command gets an error reply, and the connection stays open."""
     async with client(job) as r:
-        before = await r.client_id(**route(job, r))
-        await raises(r.custom_command(["FOO.BAR", "x"], **route(job, r)), "unknown command")
-        await raises(r.custom_command(["CLIENT", "NOSUCH"], **route(job, r)), "unknown subcommand")
-        equal(await r.client_id(**route(job, r)), before, "CLIENT ID after unknown commands")
+        before = await r.client_id(**route_to_entry(job, r))
+        await raises(r.custom_command(["FOO.BAR", "x"], **route_to_entry(job, r)), "unknown command")
+        await raises(r.custom_command(["CLIENT", "NOSUCH"], **route_to_entry(job, r)), "unknown subcommand")
+        equal(await r.client_id(**route_to_entry(job, r)), before, "CLIENT ID after unknown commands")
 
 
 async def reconnect_case(job):
     """The client reconnects automatically after CLIENT KILL closes its connection."""
     async with client(job) as r:
-        before = await r.client_id(**route(job, r))
+        before = await r.client_id(**route_to_entry(job, r))
         kill = ["CLIENT", "KILL", "ID", str(before), "SKIPME", "no"]
-        equal(await r.custom_command(kill, **route(job, r)), 1, "CLIENT KILL")
-        after = await eventually(lambda: r.client_id(**route(job, r)))
+        equal(await r.custom_command(kill, **route_to_entry(job, r)), 1, "CLIENT KILL")
+        after = await eventually(lambda: r.client_id(**route_to_entry(job, r)))
         equal(after != before, True, "a new connection")
         key = job.key("reconnect")
         equal(await r.set(key, "v"), "OK")
@@ -425,7 +433,7 @@ async def reconnect_case(job):
 
 
 async def eventually(request):
-    """Returns the result of `request()`, and retries for up to five seconds while the client is disconnected."""
+    """Returns the result of `request()`. While the client is disconnected, retries for up to five seconds."""
     deadline = time.monotonic() + 5
     while True:
         try:
@@ -437,7 +445,10 @@ async def eventually(request):
 
 
 async def databases_case(job):
-    """Databases have separate keys, and FLUSHDB empties only one. FLUSHDB is tested only with `--flush`."""
+    """Databases have separate keys, and FLUSHDB empties only the selected database.
+
+    FLUSHDB is tested only if the runner was started with `--flush`.
+    """
     key = job.key("databases")
     async with client(job) as zero, client(job, database=9) as nine:
         await zero.set(key, "0")
@@ -468,7 +479,7 @@ glide.Logger.set_logger_config(glide.LogLevel.OFF)
 run({
     "connect": connect_case, "set": set_case, "strings": strings_case, "collections": collections_case,
     "binary": binary_case, "empty": empty_case, "unicode": unicode_case, "1mib": one_mib,
-    "64mib": large_value, "pipeline": pipeline_case, "expiry": expiry_case, "counters": counters_case, "mget-mset": mget_case,
+    "64mib": sixty_four_mib, "pipeline": pipeline_case, "expiry": expiry_case, "counters": counters_case, "mget-mset": mget_case,
     "del-exists": del_exists_case, "scan": scan_case, "errors": errors_case, "unknown": unknown_case,
     "reconnect": reconnect_case, "databases": databases_case, "nodes": nodes_case,
 })  # fmt: skip

@@ -1,4 +1,12 @@
-"""The runner for redis-cli: the shared test cases as command lines, plus its special modes such as `--pipe` and `--bigkeys`."""
+"""The runner for redis-cli.
+
+It runs the test cases that are common to all clients as redis-cli command lines. Further cases test the
+special modes of redis-cli, such as `--pipe` and `--bigkeys`.
+
+A runner is a program that runs test cases with one client (see `compat/README.md`). Each case receives a `job`
+(`harness.runner.Job`), which holds the settings of the run: for example, `job.entry` is the address of the
+node to connect to, and `job.many` is the number of keys or commands in bulk cases.
+"""
 
 import os
 import subprocess
@@ -8,7 +16,7 @@ from harness.resp import encode, split_address
 from harness.runner import between, equal, patterned_bytes, run
 from harness.terminal import Terminal
 
-SECONDS = 35
+TIMEOUT_SECONDS = 35
 
 
 class Cli:
@@ -22,7 +30,7 @@ class Cli:
         """Runs `redis-cli arguments…` and returns its output as bytes. Fails unless the exit status is `status`."""
         source = {"input": stdin} if stdin is not None else {"stdin": subprocess.DEVNULL}
         command = self.command + [each if isinstance(each, bytes) else str(each) for each in arguments]
-        result = subprocess.run(command, capture_output=True, timeout=SECONDS, check=False, **source)
+        result = subprocess.run(command, capture_output=True, timeout=TIMEOUT_SECONDS, check=False, **source)
         if result.returncode != status:
             raise AssertionError(f"status {result.returncode} of {arguments!r:.100}: {result.stderr!r} {result.stdout!r:.200}")
         return result.stdout
@@ -81,7 +89,7 @@ def set_options(job):
 
 
 def strings(job):
-    """The other string commands, each in its own process."""
+    """String commands other than SET. Each command runs in its own redis-cli process."""
     cli, key, other = Cli(job.entry), job.key("strings", "k"), job.key("strings", "o")
     equal(cli("SETNX", key, "Hello"), "1")
     equal(cli("APPEND", key, " World"), "11")
@@ -104,7 +112,7 @@ def strings(job):
 
 
 def collections(job):
-    """Hashes, sets, sorted sets and lists, and the commands on keys of any type."""
+    """Commands on hashes, sets, sorted sets and lists, and generic key commands such as TYPE and EXPIRE on them."""
     cli, names = Cli(job.entry), ("hash", "set", "zset", "list")
     keys = [job.key("collections", name) for name in names]
     for check_type, key in zip((hashes, sets, sorted_sets, lists), keys):
@@ -118,34 +126,34 @@ def collections(job):
     equal(cli("DEL", *keys, *(f"{key}:other" for key in keys)), "6")
 
 
-def hashes(cli, typed, key, _):
-    """Tests hash commands, and leaves a hash at `key`. `typed` is a redis-cli that prints RESP3 types."""
+def hashes(cli, resp3_cli, key, _):
+    """Tests hash commands, and leaves a hash at `key`. `resp3_cli` uses RESP3, and prints each reply's type."""
     equal(cli("HSET", key, "a", 1, "b", 2, "c", "two words"), "3")
     equal(cli.lines(f"HGET {key} b", f"HGET {key} none", f"HINCRBY {key} b 40"), ["2", "", "42"])
-    equal(typed("HMGET", key, "a", "none"), '1) "1"\n2) (nil)')
+    equal(resp3_cli("HMGET", key, "a", "none"), '1) "1"\n2) (nil)')
     found = cli("HGETALL", key).splitlines()
     equal(dict(zip(found[::2], found[1::2])), {"a": "1", "b": "42", "c": "two words"})
     equal(cli.lines(f"HDEL {key} a c none", f"HLEN {key}"), ["2", "1"])
-    equal(typed("HGETALL", key), '1# "b" => "42"')
+    equal(resp3_cli("HGETALL", key), '1# "b" => "42"')
     equal(cli("HSCAN", key, 0).splitlines(), ["0", "b", "42"])
 
 
-def sets(cli, typed, key, other):
+def sets(cli, resp3_cli, key, other):
     """Tests set commands, and leaves sets at `key` and `other`."""
     equal(cli.lines(f"SADD {key} a b c", f"SADD {key} c", f"SADD {other} c d"), ["3", "0", "2"])
     equal(sorted(cli("SMEMBERS", key).splitlines()), ["a", "b", "c"])
     equal(cli.lines(f"SISMEMBER {key} a", f"SISMEMBER {key} x", f"SREM {key} a none"), ["1", "0", "1"])
-    equal(typed("SINTER", key, other), '1~ "c"')
+    equal(resp3_cli("SINTER", key, other), '1~ "c"')
     equal(sorted(cli("SSCAN", key, 0).splitlines()), ["0", "b", "c"])
     equal(cli("SPOP", key) in ("b", "c"), True, "SPOP")
     equal(cli("SCARD", key), "1")
 
 
-def sorted_sets(cli, typed, key, other):
+def sorted_sets(cli, resp3_cli, key, other):
     """Tests sorted set commands, and leaves sorted sets at `key` and `other`."""
     equal(cli("ZADD", key, 1, "a", 2, "b", 3.5, "c"), "3")
     equal(cli("ZRANGE", key, 0, -1, "WITHSCORES").splitlines(), ["a", "1", "b", "2", "c", "3.5"])
-    equal(typed("ZRANGE", key, 2, 2, "WITHSCORES"), '1) 1) "c"\n   2) (double) 3.5')
+    equal(resp3_cli("ZRANGE", key, 2, 2, "WITHSCORES"), '1) 1) "c"\n   2) (double) 3.5')
     equal(cli("ZRANGEBYSCORE", key, "(1", "+inf").splitlines(), ["b", "c"])
     equal(cli("ZRANGE", key, "(1", 3, "BYSCORE"), "b")
     equal(cli.lines(f"ZINCRBY {key} 0.5 a", f"ZSCORE {key} a", f"ZRANK {key} c"), ["1.5", "1.5", "2"])
@@ -154,12 +162,12 @@ def sorted_sets(cli, typed, key, other):
     equal(cli("ZPOPMIN", key).splitlines(), ["a", "1.5"])
 
 
-def lists(cli, typed, key, other):
+def lists(cli, resp3_cli, key, other):
     """Tests list commands, and leaves one-element lists at `key` and `other`."""
     equal(cli.lines(f"RPUSH {key} b c d", f"LPUSH {key} a"), ["3", "4"])
     equal(cli("LRANGE", key, 0, -1).splitlines(), ["a", "b", "c", "d"])
     equal(cli.lines(f"LINDEX {key} -1", f"LPOS {key} c", f"LLEN {key}"), ["d", "2", "4"])
-    equal(typed("LPOP", key, 2), '1) "a"\n2) "b"')
+    equal(resp3_cli("LPOP", key, 2), '1) "a"\n2) "b"')
     equal(cli.lines(f"RPUSH {key} e f", f"RPOP {key}", f"LTRIM {key} 1 -1"), ["4", "f", "OK"])
     equal(cli("LMOVE", key, other, "LEFT", "RIGHT"), "d")
 
@@ -193,7 +201,7 @@ def unicode(job):
         equal(cli("DEL", key), "1")
 
 
-def big_value(job, case, size):
+def check_value_round_trip(job, case, size):
     """A value of `size` bytes survives a round trip through `-x` and standard output."""
     cli, key, value = Cli(job.entry), job.key(case), patterned_bytes(size)
     equal(cli("-x", "SET", key, stdin=value), "OK")
@@ -204,16 +212,16 @@ def big_value(job, case, size):
 
 def one_mib(job):
     """A value of 1 MiB."""
-    big_value(job, "1mib", 1 << 20)
+    check_value_round_trip(job, "1mib", 1 << 20)
 
 
-def large_value(job):
+def sixty_four_mib(job):
     """A value of 64 MiB."""
-    big_value(job, "64mib", 64 << 20)
+    check_value_round_trip(job, "64mib", 64 << 20)
 
 
 def pipe(job):
-    """Mass insertion with `--pipe`: raw protocol on standard input."""
+    """Mass insertion with `--pipe`, which reads RESP-encoded commands from standard input."""
     cli = Cli(job.entry)
     commands = [("SET", job.untagged_key("pipeline", i), f"v{i}") for i in range(job.many)]
     text = cli("--pipe", stdin=b"".join(map(encode, commands)))
@@ -240,7 +248,7 @@ def expiry(job):
 
 
 def counters(job):
-    """INCR and related commands, also repeated with `-r`."""
+    """INCR and related commands, including an INCR that the option `-r` repeats 100 times."""
     cli, key = Cli(job.entry), job.key("counters")
     equal(cli("INCR", key), "1")
     equal(cli("INCRBY", key, 41), "42")
@@ -262,7 +270,7 @@ def mget(job):
 
 
 def del_exists(job):
-    """The counts of DEL, UNLINK, EXISTS and TOUCH."""
+    """DEL, UNLINK, EXISTS and TOUCH reply with the correct number of keys."""
     cli, (a, b, c) = Cli(job.entry), (job.untagged_key("del", i) for i in "abc")
     equal(cli("MSET", a, 1, b, 2, c, 3), "OK")
     equal(cli("EXISTS", a, b, c, a, "none:" + a), "4")
@@ -299,8 +307,8 @@ def errors(job):
         (("CLIENT", "NOSUCH"), "ERR unknown subcommand 'NOSUCH'. Try CLIENT HELP."),
     ):  # fmt: skip
         equal(cli(*command).strip(), text)
-    result = subprocess.run([*cli.command, "-e", "INCR", key], capture_output=True, check=False, timeout=SECONDS)
-    equal(result.returncode, 1, "status with -e")
+    result = subprocess.run([*cli.command, "-e", "INCR", key], capture_output=True, check=False, timeout=TIMEOUT_SECONDS)
+    equal(result.returncode, 1, "exit status with -e")
     equal(cli("DEL", key), "1")
 
 
@@ -314,13 +322,13 @@ def unknown(job):
 
 def reconnect(job):
     """An interactive session reconnects after CLIENT KILL closes its connection."""
-    first, second = Terminal(Cli(job.entry).command), Cli(job.entry)
-    with first:
-        first.read_until("> ")
-        before = first.enter("CLIENT ID", "(integer) ").split()[0]
-        equal(second("CLIENT", "KILL", "ID", before), "1")
-        first.enter("PING", "\n")  # redis-cli 7.0 reports the lost connection, and reconnects on the next command
-        after = first.enter("CLIENT ID", "(integer) ").split()[0]
+    session, other_cli = Terminal(Cli(job.entry).command), Cli(job.entry)
+    with session:
+        session.read_until("> ")
+        before = session.enter("CLIENT ID", "(integer) ").split()[0]
+        equal(other_cli("CLIENT", "KILL", "ID", before), "1")
+        session.enter("PING", "\n")  # redis-cli 7.0 reports the lost connection, and reconnects on the next command
+        after = session.enter("CLIENT ID", "(integer) ").split()[0]
         equal(after != before, True, "a new connection")
 
 
@@ -361,8 +369,11 @@ def resp3(job):
     equal(cli("DEL", key), "(integer) 1")
 
 
-def follow(job):
-    """With `-c`, any key works through any node. A Gyre node serves the key itself, whereas a Redis node redirects."""
+def follow_redirects(job):
+    """With `-c` (follow cluster redirects), any key can be accessed through any node.
+
+    A Gyre node serves the key itself, whereas a Redis Cluster node would redirect the client.
+    """
     cli = Cli(job.cluster_entry, "-c")
     for i in range(20):
         key = job.untagged_key("follow", i)
@@ -394,7 +405,7 @@ def memkeys(job):
 
 
 def key_report(job, option, *expected):
-    """The report that `option` prints names the biggest key."""
+    """Runs redis-cli with `option`. Its line about the biggest string must contain that key and all of `expected`."""
     cli, keys = Cli(job.entry), [job.untagged_key("report", i) for i in range(100)]
     cli("MSET", *(arg for i, key in enumerate(keys) for arg in (key, "v" * (5000 if i == 42 else 9))))
     report = cli(option)
@@ -405,7 +416,7 @@ def key_report(job, option, *expected):
 
 
 def stat(job):
-    """`--stat` prints one line of INFO statistics per interval. The test reads a few lines, and then kills it."""
+    """`--stat` prints one line of INFO statistics per interval. The test reads a few lines, and then kills redis-cli."""
     with Terminal([*Cli(job.entry).command, "--stat", "-i", "0.1"]) as terminal:
         terminal.read_until("keys       mem      clients")
         text = terminal.lines(4)
@@ -415,14 +426,17 @@ def stat(job):
 
 
 def latency(job):
-    """`--latency` for a second."""
+    """`--latency` measures for one second, and prints the minimum, maximum, average and number of samples."""
     numbers = Cli(job.entry)("--latency", "--csv", "-i", "1").replace(",", " ").split()
     equal(len(numbers), 4, "min, max, avg, samples")
     between(int(numbers[3]), 10, 1 << 40, "samples")
 
 
 def terminal(job):
-    """An interactive session: hints from COMMAND DOCS, replies, an error, the database number in the prompt, and `help`."""
+    """An interactive session shows replies, errors, `help` texts, and the database number in the prompt.
+
+    While a command is being typed, the session also shows its syntax, which redis-cli gets from COMMAND DOCS.
+    """
     key = job.key("terminal")
     with Terminal(Cli(job.entry).command) as session:
         session.read_until("> ")
@@ -431,7 +445,7 @@ def terminal(job):
         session.enter(f"get {key}", '"hello A"')
         session.type("getrange ")
         session.read_until("key start end")
-        session.type("\x15")
+        session.type("\x15")  # Ctrl-U clears the line
         session.enter("nosuch", "(error) ERR unknown command 'nosuch'")
         session.enter(f"del {key}", "(integer) 1")
         session.enter("select 3", "OK")
@@ -439,7 +453,7 @@ def terminal(job):
         session.enter("help get", "Read a string at the connection")
         session.enter("hello 3", '1# "server" => "redis"', prompt="[3]> ")
         session.type("quit\r")
-        equal(session.wait(), 0, "status of the session")
+        equal(session.wait(), 0, "exit status of the session")
 
 
 os.environ["TERM"] = "xterm"
@@ -447,9 +461,9 @@ os.environ["REDISCLI_HISTFILE"] = "/dev/null"
 os.environ["REDISCLI_RCFILE"] = "/dev/null"
 run({
     "connect": connect, "set": set_options, "strings": strings, "collections": collections,
-    "binary": binary, "empty": empty, "unicode": unicode, "1mib": one_mib, "64mib": large_value,
+    "binary": binary, "empty": empty, "unicode": unicode, "1mib": one_mib, "64mib": sixty_four_mib,
     "pipeline": pipe, "expiry": expiry, "counters": counters, "mget-mset": mget, "del-exists": del_exists,
     "scan": scan, "errors": errors, "unknown": unknown, "reconnect": reconnect, "databases": databases,
-    "nodes": nodes, "resp3": resp3, "follow": follow, "formats": formats, "bigkeys": bigkeys,
+    "nodes": nodes, "resp3": resp3, "follow": follow_redirects, "formats": formats, "bigkeys": bigkeys,
     "memkeys": memkeys, "stat": stat, "latency": latency, "terminal": terminal,
 })  # fmt: skip

@@ -1,8 +1,13 @@
-"""The runner for redis-py: the shared test cases in five client modes.
+"""The runner for redis-py: the test cases that are common to all clients, in five client modes.
 
-`redis-py-resp2` and `-resp3` are the blocking client, `-asyncio` is the asyncio client, and `-cluster` and `-cluster-asyncio` are the
-Redis Cluster clients. All have the same method names, so each case is written once, as a coroutine. `Blocking` adapts the blocking
-clients to that interface.
+The modes `redis-py-resp2` and `redis-py-resp3` use the blocking client, and `redis-py-asyncio` uses the
+asyncio client. `redis-py-cluster` and `redis-py-cluster-asyncio` use the blocking and the asyncio Redis
+Cluster client. All these clients have the same method names, so each case is written once, as a coroutine.
+The class `Blocking` makes the methods of a blocking client awaitable.
+
+A runner is a program that runs test cases with one client (see `compat/README.md`). Each case receives a `job`
+(`harness.runner.Job`), which holds the settings of the run: for example, `job.entry` is the address of the
+node to connect to, and `job.many` is the number of keys or commands in bulk cases.
 """
 
 import asyncio
@@ -37,7 +42,7 @@ class Blocking:
 
 
 def connect(job, address=None, db=0):
-    """Creates the kind of client that the job names."""
+    """Creates the kind of client that `job.client` specifies."""
     host, port = split_address(address or job.entry)
     options = {"socket_timeout": TIMEOUT_S}
     if job.client == "redis-py-cluster":
@@ -62,7 +67,7 @@ async def client(job, address=None, db=0):
 
 
 def pipeline_of(r):
-    """Returns a pipeline without MULTI. Queuing a command is synchronous in every client mode."""
+    """Returns a pipeline that does not use MULTI. In every client mode, commands are queued on it without `await`."""
     return (r.inner if isinstance(r, Blocking) else r).pipeline(transaction=False)
 
 
@@ -92,7 +97,8 @@ async def connect_case(job):
     """PING, ECHO, INFO, DBSIZE and TIME. A cluster client must discover and reach all three nodes."""
     async with client(job) as r:
         if is_cluster(job):
-            await r.initialize() if not isinstance(r, Blocking) else None
+            if not isinstance(r, Blocking):
+                await r.initialize()
             nodes = (r.inner if isinstance(r, Blocking) else r).get_nodes()
             equal(len(nodes), 3, "nodes discovered")
             for node in nodes:
@@ -145,7 +151,7 @@ async def set_case(job):
 
 
 async def strings_case(job):
-    """The other string commands and the commands on keys of any type."""
+    """String commands other than SET, and generic key commands such as TYPE, RENAME and COPY."""
     key, other = job.key("strings", "k"), job.key("strings", "other")
     async with client(job) as r:
         equal(await r.setnx(key, "Hello"), True)
@@ -178,7 +184,7 @@ async def strings_case(job):
 
 
 async def collections_case(job):
-    """Hashes, sets, sorted sets and lists, and the commands on keys of any type."""
+    """Commands on hashes, sets, sorted sets and lists, and generic key commands such as TYPE and EXPIRE on them."""
     names = ("hash", "set", "zset", "list")
     keys = [job.key("collections", name) for name in names]
     async with client(job) as r:
@@ -301,7 +307,7 @@ async def unicode_case(job):
             equal(await r.delete(key), 1)
 
 
-async def big_value(job, case, size):
+async def check_value_round_trip(job, case, size):
     """A value of `size` bytes is read back unchanged, both whole and in part."""
     key, value = job.key(case), patterned_bytes(size)
     async with client(job) as r:
@@ -316,12 +322,12 @@ async def big_value(job, case, size):
 
 async def one_mib(job):
     """A value of 1 MiB."""
-    await big_value(job, "1mib", 1 << 20)
+    await check_value_round_trip(job, "1mib", 1 << 20)
 
 
-async def large_value(job):
+async def sixty_four_mib(job):
     """A value of 64 MiB."""
-    await big_value(job, "64mib", 64 << 20)
+    await check_value_round_trip(job, "64mib", 64 << 20)
 
 
 async def pipeline_case(job):
@@ -346,7 +352,7 @@ async def pipeline_case(job):
         pipe = pipeline_of(r)
         for i in range(half):
             pipe.delete(job.untagged_key("pipeline", i))
-        equal(sum(await execute(pipe)), half, "deleted")
+        equal(sum(await execute(pipe)), half, "keys deleted")
 
 
 async def expiry_case(job):
@@ -413,30 +419,30 @@ async def counters_case(job):
 
 async def mget_case(job):
     """MSET, MGET and MSETNX. The keys are in many slots for a standalone client, and in one slot for a cluster client."""
-    name = job.key if is_cluster(job) else job.untagged_key
-    keys = [name("mget", i) for i in range(100)]
+    make_key = job.key if is_cluster(job) else job.untagged_key
+    keys = [make_key("mget", i) for i in range(100)]
     async with client(job) as r:
         equal(await r.mset({key: f"v{i}" for i, key in enumerate(keys)}), True)
         values = [f"v{i}".encode() for i in range(100)]
         equal(await r.mget(keys), values)
-        equal(await r.mget(keys[0], name("mget", "none"), keys[0]), [b"v0", None, b"v0"])
-        equal(await r.msetnx({keys[0]: "x", name("mget", "new"): "x"}), False)
-        equal(await r.exists(name("mget", "new")), 0)
+        equal(await r.mget(keys[0], make_key("mget", "none"), keys[0]), [b"v0", None, b"v0"])
+        equal(await r.msetnx({keys[0]: "x", make_key("mget", "new"): "x"}), False)
+        equal(await r.exists(make_key("mget", "new")), 0)
         equal(await r.delete(*keys), 100)
         equal(await r.msetnx({keys[0]: "x", keys[1]: "y"}), True)
         equal(await r.delete(*keys), 2)
 
 
 async def del_exists_case(job):
-    """The counts of DEL, UNLINK, EXISTS and TOUCH."""
-    name = job.key if is_cluster(job) else job.untagged_key
-    a, b, c = (name("del", i) for i in "abc")
+    """DEL, UNLINK, EXISTS and TOUCH reply with the correct number of keys."""
+    make_key = job.key if is_cluster(job) else job.untagged_key
+    a, b, c = (make_key("del", i) for i in "abc")
     async with client(job) as r:
         await r.mset({a: 1, b: 2, c: 3})
-        equal(await r.exists(a, b, c, name("del", "none")), 3)
+        equal(await r.exists(a, b, c, make_key("del", "none")), 3)
         equal(await r.exists(a, a), 2, "EXISTS of one key twice")
-        equal(await r.touch(a, b, name("del", "none")), 2)
-        equal(await r.delete(a, name("del", "none")), 1)
+        equal(await r.touch(a, b, make_key("del", "none")), 2)
+        equal(await r.delete(a, make_key("del", "none")), 1)
         equal(await r.delete(a), 0)
         equal(await r.delete(b, b), 1, "DEL of one key twice")
         equal(await r.unlink(c), 1)
@@ -446,8 +452,8 @@ async def del_exists_case(job):
 async def scan_case(job):
     """SCAN with a pattern finds all of `job.many` keys and no others. A standalone client sees each key exactly once.
 
-    A cluster client scans every node and merges the results. Each Gyre node returns the keys of the whole cluster, so that client
-    sees duplicates, which SCAN allows.
+    A cluster client scans every node and merges the results. Each Gyre node returns the keys of the whole cluster, so a cluster
+    client sees duplicates, which SCAN allows.
     """
     expected = {job.untagged_key("scan", i).encode() for i in range(job.many)}
     async with client(job) as r:
@@ -463,7 +469,7 @@ async def scan_case(job):
         pipe = pipeline_of(r)
         for key in expected:
             pipe.execute_command("UNLINK", key)  # `unlink` of the asyncio cluster pipeline queues nothing
-        equal(sum(await execute(pipe)), len(expected), "unlinked")
+        equal(sum(await execute(pipe)), len(expected), "keys unlinked")
         equal(await scan_all(r, job.untagged_key("scan", "*")), [], "after unlinking")
 
 
@@ -533,11 +539,11 @@ async def rebalancing_case(job):
                 key, value = job.untagged_key("rebalancing", i), f"{rounds}"
                 await eventually(lambda key=key, value=value: r.set(key, value))
                 equal(await eventually(lambda key=key: r.get(key)), value.encode(), key)
-    between(rounds, 10, 1 << 62, "rounds")
+    between(rounds, 10, 1 << 62, "completed rounds of writing and reading all keys")
 
 
 async def eventually(request):
-    """Returns the result of `request()`, and retries for up to five seconds while the client is disconnected."""
+    """Returns the result of `request()`. While the client is disconnected, retries for up to five seconds."""
     deadline = time.monotonic() + 5
     while True:
         try:
@@ -549,7 +555,10 @@ async def eventually(request):
 
 
 async def databases_case(job):
-    """Databases have separate keys, and FLUSHDB empties only one. FLUSHDB is tested only with `--flush`."""
+    """Databases have separate keys, and FLUSHDB empties only the selected database.
+
+    FLUSHDB is tested only if the runner was started with `--flush`.
+    """
     key = job.key("databases")
     async with client(job) as zero, client(job, db=9) as nine:
         await zero.set(key, "0")
@@ -600,11 +609,11 @@ async def pubsub_case(job):
             subscribers.append(Blocking(opened) if isinstance(each, Blocking) else opened)
             await subscribers[-1].subscribe(channel)
             await subscribers[-1].psubscribe(pattern)
-            equal([(await next_message(subscribers[-1]))["type"] for _ in "12"], ["subscribe", "psubscribe"])
+            equal([(await next_message(subscribers[-1]))["type"] for _ in range(2)], ["subscribe", "psubscribe"])
         for i, publisher in enumerate(clients):
             equal(await publisher.publish(channel, f"from {i}"), 2 * len(clients), "receivers")
             for subscriber in subscribers:
-                got = [await next_message(subscriber) for _ in "12"]
+                got = [await next_message(subscriber) for _ in range(2)]
                 equal([message["type"] for message in got], ["message", "pmessage"])
                 equal([message["data"] for message in got], [f"from {i}".encode()] * 2)
             equal(await publisher.pubsub_numsub(channel), [(channel.encode(), len(clients))])
@@ -627,7 +636,7 @@ async def next_message(subscriber):
 run({
     "connect": connect_case, "set": set_case, "strings": strings_case, "collections": collections_case,
     "binary": binary_case, "empty": empty_case, "unicode": unicode_case, "1mib": one_mib,
-    "64mib": large_value, "pipeline": pipeline_case, "expiry": expiry_case, "counters": counters_case, "mget-mset": mget_case,
+    "64mib": sixty_four_mib, "pipeline": pipeline_case, "expiry": expiry_case, "counters": counters_case, "mget-mset": mget_case,
     "del-exists": del_exists_case, "scan": scan_case, "errors": errors_case, "unknown": unknown_case,
     "reconnect": reconnect_case, "rebalancing": rebalancing_case, "databases": databases_case, "nodes": nodes_case,
     "pubsub": pubsub_case,

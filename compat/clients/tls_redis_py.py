@@ -1,4 +1,7 @@
-"""Tests redis-py over TLS: a single connection, a pool shared by threads, pub/sub and the cluster client. Run by tls.py."""
+"""Tests redis-py over TLS. `compat/tls.py` runs this script.
+
+The checks cover a single connection, a pool shared by threads, pub/sub and the cluster client.
+"""
 
 import sys
 import threading
@@ -10,7 +13,9 @@ LONG_VALUE = b"0123456789abcdef" * (1 << 20)
 
 
 def main(port, ca, certificate, key):
-    """Runs all checks against the nodes on `port` and the next two ports."""
+    """Runs all checks against the nodes on `port` and the next two ports. `ca`, `certificate` and `key` are
+    the paths of the CA certificate, the client's certificate and the client's private key.
+    """
     tls = {"host": "127.0.0.1", "ssl": True, "ssl_ca_certs": ca}
     with_certificate = {**tls, "ssl_certfile": certificate, "ssl_keyfile": key}
     client = redis.Redis(port=port, **tls)
@@ -43,7 +48,7 @@ def check_connection_pool(client):
 
 
 def check_pubsub(client, other):
-    """A message published on one node reaches a subscriber on another."""
+    """Checks that a message published on one node reaches a subscriber on another node."""
     subscriber = other.pubsub(ignore_subscribe_messages=True)
     subscriber.subscribe("channel")
     while subscriber.get_message(timeout=1.0):
@@ -54,7 +59,7 @@ def check_pubsub(client, other):
 
 
 def check_cluster_client(port, tls):
-    """The cluster client discovers the TLS ports, and reaches every node through them."""
+    """Checks that the cluster client discovers the TLS ports, and reaches every node through them."""
     cluster = RedisCluster(port=port, **tls)
     ports = sorted(node.port for node in cluster.get_nodes())
     assert ports == [port, port + 1, port + 2], ports

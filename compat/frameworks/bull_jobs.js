@@ -1,11 +1,14 @@
 'use strict';
-// Tests Bull with plain, delayed and prioritized jobs. Runs as a worker with the argument `work`, and otherwise as a sender.
+// Tests Bull with plain, delayed and prioritized jobs. With the argument `work`, this script is a worker that
+// runs jobs. Without it, the script sends jobs.
 
 const Queue = require('bull');
 const job = require('./job.js');
 
-const stalled = job.faults ? { lockDuration: 5_000, stalledInterval: 2_000, maxStalledCount: 10 } : {};
-const queue = new Queue('jobs', { redis: job.server, settings: stalled });
+// If the test kills servers, make Bull requeue interrupted ("stalled") jobs sooner and more often than it
+// does by default.
+const fastRecovery = { lockDuration: 5_000, stalledInterval: 2_000, maxStalledCount: 10 };
+const queue = new Queue('jobs', { redis: job.server, settings: job.killsServers ? fastRecovery : {} });
 queue.on('error', (error) => console.log(`queue: ${error}`));
 
 async function send() {

@@ -1,5 +1,6 @@
 'use strict';
-// Tests BullMQ with plain, delayed and prioritized jobs. Runs as a worker with the argument `work`, and otherwise as a sender.
+// Tests BullMQ with plain, delayed and prioritized jobs. With the argument `work`, this script is a worker
+// that runs jobs. Without it, the script sends jobs.
 
 const { Queue, Worker } = require('bullmq');
 const job = require('./job.js');
@@ -16,8 +17,10 @@ async function send() {
 }
 
 function work() {
-  const stalled = job.faults ? { lockDuration: 5_000, stalledInterval: 2_000, maxStalledCount: 10 } : {};
-  const options = { connection: job.server, concurrency: 4, ...stalled };
+  // If the test kills servers, make BullMQ requeue interrupted ("stalled") jobs sooner and more often than it
+  // does by default.
+  const fastRecovery = { lockDuration: 5_000, stalledInterval: 2_000, maxStalledCount: 10 };
+  const options = { connection: job.server, concurrency: 4, ...(job.killsServers ? fastRecovery : {}) };
   const worker = new Worker('jobs', async ({ data }) => job.record(data.number), options);
   worker.on('error', (error) => console.log(`worker: ${error}`));
 }

@@ -1,7 +1,7 @@
-"""Tests Django Channels: every listener receives the messages sent to its group and to its own channel.
+"""Tests Django Channels: every listener must receive the messages sent to its group and to its own channel.
 
-Runs as a listener with the argument `listen`, and otherwise as a sender. With `pubsub` it uses the pub/sub channel layer, for
-which only groups are tested.
+With the argument `listen`, this script is a listener. Without it, the script sends messages. With the
+argument `pubsub`, the script uses the pub/sub channel layer, and tests only the messages to the group.
 """
 
 import asyncio
@@ -27,9 +27,9 @@ async def listen():
     channel = await layer.new_channel()
     await layer.group_add("all", channel)
     job.record("ready")
-    receivers = [receive_all(layer, channel, f"group {job.NUMBER}")]
+    receivers = [receive_all(layer, channel, f"group {job.PROCESS_NUMBER}")]
     if not IS_PUBSUB:
-        receivers.append(receive_all(layer, f"own.{job.NUMBER}", "channel"))
+        receivers.append(receive_all(layer, f"own.{job.PROCESS_NUMBER}", "channel"))
     await asyncio.gather(*receivers)
 
 
@@ -39,7 +39,7 @@ async def receive_all(layer, channel, name):
         try:
             message = await layer.receive(channel)
         except Exception as error:
-            if not job.FAULTS:
+            if not job.KILLS_SERVERS:
                 raise
             print(f"retrying after {type(error).__name__}: {error}", flush=True)
             await asyncio.sleep(0.1)
@@ -48,7 +48,9 @@ async def receive_all(layer, channel, name):
 
 
 async def send():
-    """Sends each number to the group and, except with the pub/sub layer, to one listener's own channel."""
+    """Sends each job number that is assigned to this process to the group. Unless the pub/sub layer is in
+    use, also sends the number to one listener's own channel.
+    """
     layer = open_layer()
     for number in job.assigned_numbers():
         message = {"type": "news", "number": number}
@@ -63,7 +65,7 @@ async def with_retries(action, *arguments):
         try:
             return await action(*arguments)
         except Exception:
-            if not job.FAULTS:
+            if not job.KILLS_SERVERS:
                 raise
             await asyncio.sleep(0.1)
 

@@ -1,10 +1,14 @@
-"""Tests django-redis: a value cached through one node is visible through another, `incr` is atomic, and locks are exclusive."""
+"""Tests django-redis with three checks.
+
+A value cached through one node must be visible through another node, `incr` must be atomic, and a lock must
+have only one holder at a time.
+"""
 
 import job
 from django.conf import settings
 
 BACKEND = "django_redis.cache.RedisCache"
-CACHE_URLS = {"default": job.URL, "other": f"redis://{job.OTHER}/0"}
+CACHE_URLS = {"default": job.URL, "other": f"redis://{job.OTHER_SERVER}/0"}
 settings.configure(CACHES={name: {"BACKEND": BACKEND, "LOCATION": url} for name, url in CACHE_URLS.items()})
 
 from django.core.cache import caches  # noqa: E402
@@ -13,7 +17,9 @@ cache, other = caches["default"], caches["other"]
 
 
 def main():
-    """Runs all three checks for each job number."""
+    """Runs the three checks once for each job number that is assigned to this process. The recorded counter
+    values let compat/jobs.py verify that no increment was lost.
+    """
     for name in ("hits", "locked_count"):
         job.with_retries(lambda n=name: cache.add(n, 0, timeout=None))
     for number in job.assigned_numbers():
@@ -33,7 +39,9 @@ def check_replication(number):
 
 
 def increment_under_lock():
-    """Increments a counter with a separate read and write, which only the lock makes atomic."""
+    """Increments a counter with a separate read and write. Increments would be lost if the lock had two
+    holders.
+    """
     with cache.lock("mutex", timeout=10, sleep=0.005):
         count = cache.get("locked_count") + 1
         cache.set("locked_count", count, timeout=None)

@@ -4,9 +4,10 @@ import dramatiq
 import job
 from dramatiq.brokers.redis import RedisBroker
 
-# Dramatiq's maintenance requeues the messages of a disconnected worker once its heartbeat has timed out. Make that happen sooner.
+# Dramatiq's maintenance routine requeues the messages of a disconnected worker once that worker's heartbeat
+# has timed out. These settings shorten the timeout and run the routine more often.
 FAST_RECOVERY = {"heartbeat_timeout": 5_000, "maintenance_chance": 100_000}
-dramatiq.set_broker(RedisBroker(url=job.URL, **(FAST_RECOVERY if job.FAULTS else {})))
+dramatiq.set_broker(RedisBroker(url=job.URL, **(FAST_RECOVERY if job.KILLS_SERVERS else {})))
 
 
 @dramatiq.actor

@@ -1,4 +1,8 @@
-"""Tests Flask-Limiter: with each strategy, three servers that share a rate limit together allow exactly that many requests."""
+"""Tests that Flask-Limiter enforces a rate limit that three processes share.
+
+Each process runs one Flask application per rate-limiting strategy. For each strategy, the three processes
+together must allow exactly as many requests as the limit permits.
+"""
 
 import job
 from flask import Flask
@@ -10,7 +14,9 @@ OUTCOMES = {200: "allowed", 429: "refused"}
 
 
 def make_client(strategy):
-    """Returns a test client for an application whose rate limit allows half of all requests."""
+    """Returns a test client for an application whose rate limit allows half of the requests that all
+    processes send in total.
+    """
     app = Flask(strategy)
     limits = [f"{job.COUNT // 2} per year"]
     Limiter(get_remote_address, app=app, storage_uri=job.URL, strategy=strategy, key_prefix=strategy, default_limits=limits)
@@ -24,7 +30,7 @@ def main():
     for _ in job.assigned_numbers():
         for strategy, client in clients.items():
             status = client.get("/").status_code
-            if status in OUTCOMES or not job.FAULTS:
+            if status in OUTCOMES or not job.KILLS_SERVERS:
                 job.record(f"{strategy} {OUTCOMES[status]}")
 
 

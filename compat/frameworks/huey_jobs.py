@@ -14,18 +14,19 @@ def run_job(number):
 
 
 def main():
-    """Sends the jobs. Unless servers are killed, also checks the result of the last one."""
+    """Sends the jobs. Unless the test kills servers, also checks the result of the last one."""
     for number in job.assigned_numbers():
         if job.is_delayed(number):
             last = job.with_retries(lambda n=number: run_job.schedule((n,), delay=job.DELAY_S))
         else:
             last = job.with_retries(run_job, number)
-    if not job.FAULTS:
+    if not job.KILLS_SERVERS:
         assert last.get(blocking=True, timeout=job.RESULT_SECONDS) == number
 
 
 if __name__ == "__main__":
-    # Huey names a task after its module. Workers import this file as `huey_jobs`, so they would not find a task in `__main__`.
+    # Huey includes the module name in the name of a task. Workers import this file as `huey_jobs`, so they
+    # would not recognize a task that was sent from the module `__main__`.
     import huey_jobs
 
     huey_jobs.main()

@@ -1,30 +1,44 @@
 'use strict';
-// Settings and helpers for one process of a framework test, which compat/jobs.py starts. job.py is the equivalent for Python.
+// Settings and helpers for the processes that compat/jobs.py starts to test a framework: senders, which
+// submit numbered jobs, and workers, which run them. job.py is the equivalent for Python.
+//
+// The processes record each completed job as a line in a shared file, from which compat/jobs.py learns how
+// many times each job ran.
 
 const fs = require('fs');
 
 const env = process.env;
 const [host, port] = env.JOBS_SERVER.split(':');
-const number = Number(env.JOBS_NUMBER);
+/** The index of this process among the senders, or among the workers. */
+const processNumber = Number(env.JOBS_NUMBER);
+/** The number of senders. A framework that has workers has the same number of them. */
 const processes = Number(env.JOBS_PROCESSES);
+/** The total number of jobs of all senders. */
 const count = Number(env.JOBS_COUNT);
+/** The pause between two jobs of one sender. It is 0 unless the test kills servers. */
 const pauseMs = Number(env.JOBS_PAUSE_S) * 1000;
-const faults = pauseMs > 0;
+const killsServers = pauseMs > 0;
 const RETRY_MS = 60_000;
 
 const server = { host, port: Number(port) };
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-/** Appends `event` to the shared file as one line. The append is atomic, so concurrent writers do not interleave. */
+/**
+ * Appends `event` to the shared file as one line. The append is atomic, so concurrent writers do not
+ * interleave.
+ */
 function record(event) {
   fs.appendFileSync(env.JOBS_MARKS, `${event}\n`);
 }
 
-/** Yields the job numbers that are assigned to this sender. Pauses after each if the test kills servers. */
+/**
+ * Yields the job numbers that are assigned to this sender. Pauses after each number if the test kills
+ * servers.
+ */
 async function* assignedNumbers() {
-  for (let jobNumber = number; jobNumber < count; jobNumber += processes) {
+  for (let jobNumber = processNumber; jobNumber < count; jobNumber += processes) {
     yield jobNumber;
-    if (faults) await sleep(pauseMs);
+    if (killsServers) await sleep(pauseMs);
   }
 }
 
@@ -35,14 +49,17 @@ async function withRetries(work) {
     try {
       return await work();
     } catch (error) {
-      if (!faults || Date.now() > deadline) throw error;
+      if (!killsServers || Date.now() > deadline) throw error;
       console.log(`retrying after ${error}`);
       await sleep(100);
     }
   }
 }
 
-/** Runs `work` and checks mutual exclusion: records a violation if another process is inside this function at the same time. */
+/**
+ * Runs `work` and checks mutual exclusion: records a violation if another process is inside this function at
+ * the same time.
+ */
 async function checkExclusive(work) {
   const path = `${env.JOBS_MARKS}.held`;
   try {
@@ -54,7 +71,7 @@ async function checkExclusive(work) {
   fs.rmSync(path, { force: true });
 }
 
-/** Runs `work` and then exits, with status 1 if it has failed. */
+/** Runs `work` and then exits the process, with status 1 if `work` has failed. */
 function run(work) {
   work().then(() => process.exit(0), (error) => {
     console.error(error);
@@ -62,4 +79,7 @@ function run(work) {
   });
 }
 
-module.exports = { server, number, processes, count, faults, sleep, record, assignedNumbers, withRetries, checkExclusive, run };
+module.exports = {
+  server, processNumber, processes, count, killsServers,
+  sleep, record, assignedNumbers, withRetries, checkExclusive, run,
+};

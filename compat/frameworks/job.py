@@ -1,7 +1,8 @@
-"""Settings and helpers for one process of a framework test, which compat/jobs.py starts. job.js is the equivalent for Node.
+"""Settings and helpers for the processes that compat/jobs.py starts to test a framework.
 
-Processes record each completed job as a line in a shared file. The file does not depend on the store under test, so it shows
-reliably how many times each job ran.
+The processes are senders, which submit numbered jobs, and workers, which run them. They record each completed
+job as a line in a shared file. The file does not depend on the server under test, so it shows reliably how
+many times each job ran. job.js is the equivalent for Node.js.
 """
 
 import contextlib
@@ -11,22 +12,28 @@ import time
 SERVER = os.environ["JOBS_SERVER"]
 HOST, PORT = SERVER.rsplit(":", 1)
 URL = f"redis://{SERVER}/0"
-OTHER = os.environ["JOBS_OTHER"]
-"""The address of another node. Equals SERVER if there is only one server."""
-NUMBER, PROCESSES = int(os.environ["JOBS_NUMBER"]), int(os.environ["JOBS_PROCESSES"])
+OTHER_SERVER = os.environ["JOBS_OTHER"]
+"""The address of another node. It equals `SERVER` if there is only one server."""
+PROCESS_NUMBER = int(os.environ["JOBS_NUMBER"])
+"""The index of this process among the senders, or among the workers."""
+PROCESSES = int(os.environ["JOBS_PROCESSES"])
+"""The number of senders. A framework that has workers has the same number of them."""
 COUNT = int(os.environ["JOBS_COUNT"])
+"""The total number of jobs of all senders."""
 PAUSE_S = float(os.environ["JOBS_PAUSE_S"])
 """The pause between two jobs of one sender. It is 0 unless the test kills servers."""
-FAULTS = PAUSE_S > 0
+KILLS_SERVERS = PAUSE_S > 0
 RETRY_SECONDS = 60
 RESULT_SECONDS = 60 + COUNT / 10
-"""The timeout for the result of the last job, which is queued behind all others."""
+"""The timeout for the result of the last job, which is queued behind all other jobs."""
 DELAY_S = 0.2
 """The delay of every tenth job, in frameworks that support delayed jobs."""
 
 
 def record(event):
-    """Appends `event` to the shared file as one line. The append is atomic, so concurrent writers do not interleave."""
+    """Appends `event` to the shared file as one line. The append is atomic, so concurrent writers do not
+    interleave.
+    """
     file = os.open(os.environ["JOBS_MARKS"], os.O_WRONLY | os.O_APPEND)
     os.write(file, f"{event}\n".encode())
     os.close(file)
@@ -38,20 +45,21 @@ def is_delayed(number):
 
 
 def assigned_numbers():
-    """Yields the job numbers that are assigned to this sender, and pauses after each."""
-    for number in range(NUMBER, COUNT, PROCESSES):
+    """Yields the job numbers that are assigned to this sender, and pauses for `PAUSE_S` after each number."""
+    for number in range(PROCESS_NUMBER, COUNT, PROCESSES):
         yield number
         time.sleep(PAUSE_S)
 
 
 def with_retries(action, *arguments):
-    """Returns `action(*arguments)`. If the test kills servers, retries after errors, as an application would."""
+    """Returns `action(*arguments)`. If the test kills servers, retries after errors, as an application would.
+    """
     deadline = time.monotonic() + RETRY_SECONDS
     while True:
         try:
             return action(*arguments)
         except Exception as error:
-            if not FAULTS or time.monotonic() > deadline:
+            if not KILLS_SERVERS or time.monotonic() > deadline:
                 raise
             print(f"retrying after {type(error).__name__}: {error}", flush=True)
             time.sleep(0.1)
@@ -59,7 +67,8 @@ def with_retries(action, *arguments):
 
 @contextlib.contextmanager
 def check_exclusive():
-    """Checks mutual exclusion: records a violation if another process is inside this block at the same time."""
+    """Checks mutual exclusion: records a violation if another process is inside this block at the same time.
+    """
     path = os.environ["JOBS_MARKS"] + ".held"
     try:
         os.close(os.open(path, os.O_CREAT | os.O_EXCL))

@@ -1,6 +1,9 @@
 'use strict';
-// Tests that a Redlock lock never has two holders. Each process uses a single server: the node that it is assigned to.
-// Redlock's multi-server mode needs independent servers, whereas all nodes of a cluster share the same keys.
+// Tests that a Redlock lock never has two holders.
+//
+// Each process gives Redlock only one server: the node that the process is assigned to. Redlock's
+// multi-server mode cannot be used, because it needs independent servers, whereas all nodes of a Gyre cluster
+// share the same keys.
 
 const { Redis } = require('ioredis');
 const Redlock = require('redlock');

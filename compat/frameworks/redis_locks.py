@@ -1,4 +1,7 @@
-"""Tests that redis-py's `Lock` never has two holders, even on different nodes. Every tenth job also calls `extend` and `reacquire`."""
+"""Tests that redis-py's `Lock` never has two holders, even if the clients connect to different nodes.
+
+Each job takes the lock. Every tenth job also calls the lock's methods `extend` and `reacquire`.
+"""
 
 import job
 from redis import Redis
@@ -9,7 +12,7 @@ client = Redis.from_url(job.URL)
 def work(number):
     """Runs one job while holding the lock."""
     with client.lock("mutex", timeout=10, sleep=0.002) as lock, job.check_exclusive():
-        if job.is_delayed(number):
+        if number % 10 == 9:
             lock.extend(10)
             lock.reacquire()
         assert lock.owned()

@@ -1,7 +1,10 @@
 'use strict';
-// Tests Socket.IO's Redis adapters: a broadcast from one server reaches the clients of all servers, and a message to a room
-// reaches that room's members. With the argument `listen`, runs a server with one client, and otherwise a sender.
-// With `streams`, uses the streams adapter instead of pub/sub.
+// Tests Socket.IO's Redis adapters: a broadcast from one Socket.IO server must reach the clients of all
+// Socket.IO servers, and a message to a room must reach that room's members.
+//
+// With the argument `listen`, this script runs a server with one client, which records the messages that it
+// receives. Without that argument, the script sends messages. With the argument `streams`, it uses the
+// streams adapter instead of the pub/sub adapter.
 
 const { createServer } = require('http');
 const { Redis } = require('ioredis');
@@ -13,7 +16,7 @@ const job = require('./job.js');
 
 const isStreams = process.argv.includes('streams');
 
-/** Creates a Socket.IO server that communicates with the others through Redis. */
+/** Creates a Socket.IO server that communicates with the other Socket.IO servers through Gyre or Redis. */
 async function open(http) {
   const client = new Redis(job.server);
   client.on('error', (error) => console.log(`client: ${error}`));
@@ -21,7 +24,8 @@ async function open(http) {
   const listener = client.duplicate();
   listener.on('error', (error) => console.log(`listener: ${error}`));
   const io = new Server(http, { adapter: createAdapter(client, listener) });
-  // Replies arrive in order, so once this subscription is confirmed, those of the adapter are active too.
+  // Replies arrive in order, so once this subscription is confirmed, the adapter's earlier subscriptions are
+  // active too.
   await listener.subscribe('barrier');
   return io;
 }
@@ -30,19 +34,20 @@ async function listen() {
   const http = createServer();
   const io = await open(http);
   io.on('connection', (socket) => {
-    socket.join(`room ${job.number}`);
+    socket.join(`room ${job.processNumber}`);
     socket.emit('joined');
   });
   await new Promise((done) => http.listen(0, '127.0.0.1', done));
   const client = connect(`http://127.0.0.1:${http.address().port}`);
   client.on('joined', () => job.record('ready'));
-  client.on('all', (number) => job.record(`all ${job.number}: ${number}`));
+  client.on('all', (number) => job.record(`all ${job.processNumber}: ${number}`));
   client.on('room', (number) => job.record(`room: ${number}`));
 }
 
 async function send() {
   const io = await open();
   if (!isStreams) {
+    // Wait until the adapter has found all listening servers, plus this one.
     while ((await io.of('/').adapter.serverCount()) < job.processes + 1) await job.sleep(50);
   }
   for await (const number of job.assignedNumbers()) {
@@ -50,7 +55,8 @@ async function send() {
     io.to(`room ${number % job.processes}`).emit('room', number);
     await job.sleep(1);
   }
-  await job.sleep(1_000); // there is no way to wait until the last message has been sent
+  // Socket.IO does not report when a message has been sent, so allow time for the last one before exiting.
+  await job.sleep(1_000);
 }
 
 if (process.argv.includes('listen')) listen();

@@ -1,1 +1,4 @@
-"""Code shared by the compatibility tests: server processes, a minimal RESP client, package installation and result tables."""
+"""Code shared by the compatibility tests.
+
+It starts server processes, installs packages, formats result tables, and provides a minimal RESP client.
+"""

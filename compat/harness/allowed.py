@@ -1,11 +1,16 @@
-"""The ways in which Gyre's replies may differ from those of the reference Redis (normally 7.0), each with its reason."""
+"""The ways in which Gyre's replies may differ from Redis's in the differential test, each with its reason.
+
+The Redis server is normally version 7.0, whereas Gyre follows Redis 7.2. A comment that says "since Redis
+7.2" therefore describes how Gyre behaves.
+"""
 
 import re
 
 # Commands whose reply elements may be in any order.
 UNORDERED = [b"KEYS", b"HGETALL", b"HKEYS", b"HVALS", b"HSCAN", b"HRANDFIELD", b"SMEMBERS", b"SSCAN", b"SRANDMEMBER"]
 UNORDERED += [b"SPOP", b"SINTER", b"SUNION", b"SDIFF", b"ZSCAN", b"ZRANDMEMBER", b"GEOSEARCH", b"GEORADIUS"]
-# Any of these encodings is accepted for a collection, because Redis does not convert back to a compact one when the collection shrinks.
+# For a collection, `OBJECT ENCODING` may return any of these encodings. The servers can disagree, because
+# Redis does not return to a compact encoding when a collection shrinks.
 ENCODINGS = [b"listpack", b"hashtable", b"intset", b"skiplist", b"quicklist"]
 EXPIRY_TOLERANCES = {b"TTL": 3, b"EXPIRETIME": 3, b"PTTL": 3000, b"PEXPIRETIME": 3000}
 
@@ -18,10 +23,11 @@ def is_allowed(command, redis, gyre):
         # Redis uses a sparse encoding for small HyperLogLogs, and Gyre does not.
         return True
     if name == b"COMMAND" and b"no key arguments" in redis and b"Invalid command" in gyre:
-        # The argument is a command that Gyre does not support.
+        # `COMMAND GETKEYS` was asked about a command that Redis has and Gyre does not support.
         return True
     if reply_types == {b"-"} and redis.decode(errors="replace") == gyre.decode():
-        # Gyre's errors are valid UTF-8, even if they quote an argument that is not.
+        # If an error quotes an argument that is not valid UTF-8, Gyre replaces the invalid bytes, and Redis
+        # does not.
         return True
     if name == b"ACL" and b"This user has no permissions" in redis:
         # Since Redis 7.2, the error names the user.
@@ -33,7 +39,8 @@ def is_allowed(command, redis, gyre):
         # Cursors, random keys, slow log entries, the server version and the connection ID differ.
         return reply_types in ({b"*"}, {b"$"}, {b"%"})
     if name in (b"EXPIRE", b"PEXPIRE") and reply_types == {b":"}:
-        # GT and LT may compare a TTL with an equal one that was set milliseconds earlier, so the result depends on timing.
+        # With the option GT or LT, the command compares the new expiry time with the key's current one. If
+        # the same TTL was set just before, the result depends on whether a millisecond has passed.
         return any(arg.upper() in (b"GT", b"LT") for arg in command)
     if name == b"DBSIZE" and reply_types == {b":"}:
         # Redis counts an expired key until it is accessed.
@@ -42,8 +49,9 @@ def is_allowed(command, redis, gyre):
         # Since Redis 7.2, a HELLO that fails does not set the client name.
         return reply_types <= {b"$", b"_"}
     if name.startswith(b"SORT") and b"converted into double" in redis:
-        # Redis does not clear errno, so after one out-of-range number it rejects valid numbers too. Redis's test suite covers values that
-        # really are not numbers.
+        # Redis does not clear `errno`, so after it has parsed one out-of-range number, it rejects valid
+        # numbers too. This exception could hide a case in which Gyre sorts values that really are not
+        # numbers, but Redis's own test suite (compat/suite.py) tests that case.
         return gyre[:1] == b"*"
     if name.startswith(b"SORT") and b"\x00" in redis:
         # Redis compares strings as C does, only up to the first NUL byte.
@@ -72,17 +80,20 @@ def is_allowed(command, redis, gyre):
         # Since Redis 7.2, COMMAND GETKEYS and GETKEYSANDFLAGS accept a command without arguments.
         return True
     if name == b"XINFO":
-        # Redis 7.2 changed the time fields of consumers, and creates a consumer even if its read returns nothing. The number of radix tree
-        # nodes is an implementation detail of Redis.
+        # Three things differ in XINFO. Redis 7.2 changed the time fields of consumers. Since that version,
+        # XREADGROUP also creates a consumer when it returns no entries, so the number of consumers differs.
+        # And the number of radix tree nodes is an implementation detail of Redis.
         subcommand = command[1].upper() if command[1:] else b""
         if subcommand == b"CONSUMERS" or len(command) > 3:
             return redis[:1] == gyre[:1]
         ignored = rb"(consumers|radix-tree-nodes)\r\n:\d+"
         if b"9223372036854775807" in redis:
-            # Redis 7.0 computes the lag from the client's ENTRIESREAD, however large that is.
+            # Redis 7.0 computes a group's lag from the ENTRIESREAD that a client has set, even if that value
+            # is far larger than the number of entries.
             ignored = rb"(consumers|radix-tree-nodes|lag)\r\n:-?\d+"
         return re.sub(ignored, b"", redis) == re.sub(ignored, b"", gyre)
     if name == b"XGROUP" and reply_types == {b":"}:
+        # For the reason given under XINFO, the consumer may already exist in Gyre but not in Redis.
         return command[1].upper() == b"CREATECONSUMER"
     if name == b"XPENDING" and reply_types == {b"*"}:
         # The idle times of entries differ slightly.
@@ -91,7 +102,8 @@ def is_allowed(command, redis, gyre):
         )
         return texts == gyre_texts and all(abs(int(one) - int(other)) < 3000 for one, other in zip(times, gyre_times, strict=True))
     if name == b"MEMORY":
-        # Memory usage differs, and Redis also reports it for a key that has expired.
+        # The memory usage of a key differs. Redis also reports the memory usage of a key that has already
+        # expired.
         return reply_types <= {b":", b"_", b"$"}
     if name == b"OBJECT" and reply_types == {b"$"} and command[1].upper() == b"ENCODING":
         return all(reply.split(b"\r\n")[1] in ENCODINGS for reply in (redis, gyre))
@@ -102,7 +114,8 @@ def is_allowed(command, redis, gyre):
 def is_parsed_differently_after_7_0(command):
     """Whether servers newer than Redis 7.0 may parse `command` differently.
 
-    They reject hexadecimal scores, treat the most negative list indexes differently, and cut client names at a NUL byte.
+    Those servers reject hexadecimal scores, handle list indexes near the minimum 64-bit integer differently,
+    and truncate client names at a NUL byte.
     """
     args = [arg.lower() for arg in command]
     if args[0] == b"lset":
@@ -110,29 +123,35 @@ def is_parsed_differently_after_7_0(command):
     return any(b"0x" in arg for arg in args) or b"setname" in args and any(b"\x00" in arg for arg in args)
 
 
-def is_valkey_difference(command, other, gyre):
-    """Whether the replies differ only because Gyre follows Redis 7.2 and `other` comes from Valkey 8 or later."""
+def is_valkey_difference(command, valkey, gyre):
+    """Whether the raw replies `valkey` and `gyre` to `command` differ only because Valkey 8 or later has
+    changed a behavior of Redis 7.2, which Gyre follows.
+    """
     name = command[0].upper()
-    if other.startswith(b"-ERR unknown type name") or b"member" in gyre and b"does not exist" in other:
+    if valkey.startswith(b"-ERR unknown type name") or b"member" in gyre and b"does not exist" in valkey:
+        # Valkey rejects an unknown type in SCAN, and words the error for a missing member differently.
         return True
-    if name.endswith(b"SCAN") and (b"invalid cursor" in other or b"invalid cursor" in gyre):
+    if name.endswith(b"SCAN") and (b"invalid cursor" in valkey or b"invalid cursor" in gyre):
         # Invalid cursors are parsed differently.
         return True
-    if name == b"ACL" and b"databases" in other:
+    if name == b"ACL" and b"databases" in valkey:
         # Valkey can restrict a user to some databases.
         return True
-    if name in (b"BITCOUNT", b"BITPOS", b"GETEX") and (other[:1] == b"-" or len(command) == 3):
-        # Valkey validates the options before it looks up the key, and its BITCOUNT does not require an end index.
+    if name in (b"BITCOUNT", b"BITPOS", b"GETEX") and (valkey[:1] == b"-" or len(command) == 3):
+        # Valkey validates the options before it looks up the key, and its BITCOUNT does not require an end
+        # index.
         return True
-    if other[:1] == gyre[:1] == b"-":
+    if valkey[:1] == gyre[:1] == b"-":
         # The error messages are worded differently.
         texts = [b"not allowed inside a transaction", b"called from script", b"on @user_script", b"Unbalanced '", b"-NOSCRIPT"]
-        return any(text in other for text in texts)
-    return name == b"OBJECT" and {other, gyre} == {b"$6\r\nembstr\r\n", b"$3\r\nraw\r\n"}
+        return any(text in valkey for text in texts)
+    return name == b"OBJECT" and {valkey, gyre} == {b"$6\r\nembstr\r\n", b"$3\r\nraw\r\n"}
 
 
 def normalized_lines(reply):
-    """Splits a reply into lines, drops the bulk lengths, and parses the lines that are numbers."""
+    """Splits a reply into lines, drops the lines that give the length of a bulk string, and converts the
+    lines that are numbers to floats.
+    """
     lines = [line.lstrip(b",") for line in reply.split(b"\r\n") if not line.startswith(b"$")]
     return [as_number(line) for line in lines]
 
@@ -143,4 +162,5 @@ def as_number(line):
         number = float(line)
     except ValueError:
         return line
-    return line if number != number else number + 0.0  # NaN is not equal to itself; adding 0.0 turns -0.0 into 0.0
+    # Keep NaN as text, because as a float it would not equal itself. Adding 0.0 turns -0.0 into 0.0.
+    return line if number != number else number + 0.0

@@ -6,7 +6,11 @@ import subprocess
 
 
 class CertificateAuthority:
-    """A CA and one certificate signed by it. `ca`, `cert` and `key` are file paths."""
+    """A certificate authority (CA) and one certificate that it has signed.
+
+    `ca` is the path of the CA's own certificate. `cert` and `key` are the paths of the signed certificate and
+    its private key.
+    """
 
     def __init__(self, directory, name):
         extensions = ("ca", "ca-key", "crt", "key")
@@ -15,11 +19,13 @@ class CertificateAuthority:
         _issue(name, self.cert, self.key, "-CA", self.ca, "-CAkey", ca_key, "-addext", "basicConstraints=CA:FALSE")
 
     def flags(self):
-        """The flags that make a node present the certificate."""
+        """Returns the `gyre server` flags that make a node present the signed certificate."""
         return ["--tls-cert-file", self.cert, "--tls-key-file", self.key]
 
     def context(self):
-        """An SSL context for a client that presents the certificate and does not verify the server."""
+        """Returns an SSL context for a client that presents the signed certificate and does not verify the
+        server.
+        """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.load_cert_chain(self.cert, self.key)
@@ -27,5 +33,8 @@ class CertificateAuthority:
 
 
 def _issue(name, cert, key, *options):
+    """Writes a new private key to `key` and a certificate for `name` to `cert`. The certificate is
+    self-signed unless `options` name a CA.
+    """
     command = ["openssl", "req", "-x509", "-nodes", "-newkey", "ed25519", "-subj", f"/CN={name}"]
     subprocess.run([*command, "-out", cert, "-keyout", key, *options], check=True, capture_output=True)

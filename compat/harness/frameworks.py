@@ -1,6 +1,7 @@
-"""The frameworks that jobs.py tests: how to start their processes, and which marks they are expected to write.
+"""The frameworks that jobs.py tests: how to start their processes, and which marks those must write.
 
-A *mark* is a line that a process appends to a shared file when it has done something, such as running a job (see marks.py).
+The processes are senders, which submit numbered jobs, and workers, which run them. A *mark* is a line that a
+process appends to a shared file when it has done something, such as running a job (see marks.py).
 """
 
 import os
@@ -14,31 +15,41 @@ FOLDER = "frameworks"
 PROCESSES = 3
 """The number of senders, and of workers, for each framework: one per node."""
 
-# A framework's delivery guarantee when a server is killed. It is the same with real Redis.
+# The guarantees that a framework can give when a server is killed. Each framework gives the same guarantee
+# with real Redis as with Gyre.
 AT_LEAST_ONCE = "a job may run more than once"
 AT_MOST_ONCE = "a request may have no effect"
 BEST_EFFORT = "a message may be lost or duplicated"
 
 
 def each_job_once(jobs):
-    """Expects one mark for each job number."""
+    """Returns the expected marks of a job queue: one for each of the `jobs` job numbers."""
     return Counter(str(number) for number in range(jobs))
 
 
 def each_count_once(jobs):
-    """Expects each value of two counters exactly once, from any process."""
+    """Returns the expected marks of django_cache.py. The senders increment two shared counters, and must
+    record each value of each counter exactly once.
+    """
     return Counter(f"{name} {value}" for name in ("incr", "lock") for value in range(1, jobs + 1))
 
 
 def half_allowed(jobs):
-    """Expects each rate-limiting strategy to allow half of the requests."""
+    """Returns the expected marks of flask_limits.py: each rate-limiting strategy allows half of the requests,
+    and refuses the rest.
+    """
     strategies = ("fixed-window", "moving-window", "sliding-window-counter")
     allowed = {f"{name} allowed": jobs // 2 for name in strategies}
     return Counter(allowed | {f"{name} refused": jobs - jobs // 2 for name in strategies})
 
 
 def delivered(to_all, to_one=None):
-    """Expects every listener to receive every message on `to_all`, and exactly one listener to receive each on `to_one`, if given."""
+    """Returns a function that computes the expected marks of a messaging framework, whose workers are
+    listeners.
+
+    Every listener must record each message with the label `to_all`. If `to_one` is given, exactly one
+    listener must also record each message with that label.
+    """
 
     def marks(jobs):
         expected = Counter(f"{to_all} {listener}: {number}" for listener in range(PROCESSES) for number in range(jobs))
@@ -49,33 +60,40 @@ def delivered(to_all, to_one=None):
 
 @dataclass(frozen=True)
 class Framework:
-    """A framework under test. `sender` is a script in frameworks/ that sends jobs, and `worker` is the worker's command line, if any."""
+    """A framework under test. `sender` is a script in frameworks/ that sends jobs, and `worker` is the
+    worker's command line, if any.
+    """
 
     name: str
     sender: str
     worker: str = ""
     expected: Callable = each_job_once
+    """A function that takes the number of jobs, and returns the marks that the processes must write."""
     is_listener: bool = False
-    """Whether its workers receive only messages that are sent while they are subscribed. They report when they are ready."""
+    """Whether the workers are listeners, which receive only the messages that are sent while they are
+    subscribed. A listener writes the mark `ready` once it has subscribed.
+    """
     guarantee: str = AT_LEAST_ONCE
     """`AT_LEAST_ONCE`, `AT_MOST_ONCE` or `BEST_EFFORT`."""
     idle_timeout_s: float = 30.0
-    """How long to wait for another mark before the remaining jobs count as missing. It must be long enough for the framework to
-    reassign the jobs of a dead worker.
+    """How long to wait for another mark before the remaining jobs count as missing. This time must be long
+    enough for the framework to reassign the jobs of a dead worker.
     """
     losses_per_kill: int = 0
-    """How many jobs may be lost per kill. A job that a worker pops with BRPOP or BZPOPMIN is lost if the connection breaks before the
-    reply.
+    """How many jobs may be lost each time a server is killed. A job that a worker pops with BRPOP or BZPOPMIN
+    is lost if the connection breaks before the reply arrives.
     """
 
     @property
-    def is_node(self):
-        """Whether it runs on Node.js rather than Python."""
+    def uses_nodejs(self):
+        """Whether the framework runs on Node.js rather than Python."""
         return ".js" in self.sender
 
     def environment(self):
-        """Returns the environment variables that locate its packages. Installs the packages if necessary."""
-        if self.is_node:
+        """Returns the environment variables with which a process finds the framework's packages. Installs the
+        packages if necessary.
+        """
+        if self.uses_nodejs:
             return {"NODE_PATH": packages.node_path(FOLDER)}
         bin_dir = os.path.dirname(packages.python(FOLDER))
         quiet = {"PYTHONDONTWRITEBYTECODE": "1", "PYTHONWARNINGS": "ignore"}
@@ -83,14 +101,17 @@ class Framework:
         return {"PATH": f"{bin_dir}:{os.environ['PATH']}", "PYTHONPATH": path, **quiet}
 
     def command(self, is_worker, number, server):
-        """The command line of one process."""
-        line = self.worker if is_worker else f"{'node' if self.is_node else 'python'} {self.sender}"
+        """Returns the command line of the worker or sender that has the index `number` and connects to the
+        address `server`.
+        """
+        line = self.worker if is_worker else f"{'node' if self.uses_nodejs else 'python'} {self.sender}"
         args = line.format(number=number, server=server).split()
         return [os.path.join(packages.COMPAT_DIR, FOLDER, arg) if arg.endswith((".py", ".js")) else arg for arg in args]
 
 
 CELERY = "celery -A celery_jobs worker --concurrency 2 --loglevel warning --hostname worker{number}@%h"
-# RQ's scheduler exits when the server is killed. The worker's maintenance task restarts it, but by default only after ten minutes.
+# RQ's scheduler exits when the server is killed. The worker's maintenance task restarts the scheduler, but by
+# default that task runs only every ten minutes.
 RQ = "rq worker --with-scheduler --worker-ttl 20 --maintenance-interval 5 --quiet --url redis://{server}/0"
 HUEY = "huey_consumer huey_jobs.huey --workers 2 --quiet"
 DRAMATIQ = "dramatiq dramatiq_jobs --processes 1 --threads 4"

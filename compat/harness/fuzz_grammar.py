@@ -5,19 +5,21 @@ import dataclasses
 from harness import fuzz_values as values
 
 MANY_REPEATS = 300
-"""How often an argument is repeated in a very long command: more than a one-byte count can hold."""
+"""How many times an argument is repeated in a very long command. The number exceeds 255, so that it would
+overflow a count that is stored in one byte.
+"""
 
 
 @dataclasses.dataclass
 class Spec:
-    """One command or subcommand of the server's table."""
+    """The description of one command or subcommand, as the server reports it."""
 
     name: str
-    """As the server spells it: `get`, `config|set`."""
+    """The name as the server spells it, such as `get` or `config|set`."""
     flags: list
     group: str
     arguments: list
-    """Its argument tree: dicts with the fields of `COMMAND DOCS`."""
+    """The grammar of the arguments: a tree of dicts that have the fields of `COMMAND DOCS`."""
 
 
 def discover(node):
@@ -26,30 +28,31 @@ def discover(node):
 
     def add(infos, docs):
         for info in infos:
-            doc = _pairs(docs[info[0].decode()])
-            specs.append(Spec(info[0].decode(), info[2], doc["group"].decode(), _tree(doc.get("arguments", []))))
-            add(info[9], _pairs(doc.get("subcommands", [])))
+            doc = _to_dict(docs[info[0].decode()])
+            specs.append(Spec(info[0].decode(), info[2], doc["group"].decode(), _argument_tree(doc.get("arguments", []))))
+            add(info[9], _to_dict(doc.get("subcommands", [])))
 
-    add(node.call("COMMAND"), _pairs(node.call("COMMAND", "DOCS")))
+    add(node.call("COMMAND"), _to_dict(node.call("COMMAND", "DOCS")))
     return sorted(specs, key=lambda spec: spec.name)
 
 
-def _pairs(flat):
+def _to_dict(flat):
     return {name.decode(): value for name, value in zip(flat[::2], flat[1::2])}
 
 
-def _tree(arguments):
+def _argument_tree(arguments):
     return [
         {
             **{field: argument.get(field, b"").decode() for field in ("name", "type", "token")},
             "flags": argument.get("flags", []),
-            "arguments": _tree(argument.get("arguments", [])),
+            "arguments": _argument_tree(argument.get("arguments", [])),
         }
-        for argument in map(_pairs, arguments)
+        for argument in map(_to_dict, arguments)
     ]
 
 
 def _tokens(tree):
+    """Returns all keywords in an argument tree, such as `NX`. `COMMAND DOCS` calls them tokens."""
     return [token for argument in tree for token in [argument["token"], *_tokens(argument["arguments"])] if token]
 
 
@@ -58,28 +61,31 @@ class Samples:
     """Valid arguments that only a running cluster can supply."""
 
     contexts: dict
-    """A `VC.GET` context for each string key."""
+    """For each string key, the causal context that `VC.GET` returns."""
     payloads: dict
     """The `DUMP` payload of each small key."""
     nodes: list
-    """Node ids."""
+    """The IDs of the cluster's nodes."""
     settings: list
     """The names of all settings."""
 
 
 class Generator:
-    """Generates commands from the random source `rng`. Most follow their grammar, and some are then mutated."""
+    """Generates commands from the random source `rng`. Each command is built according to its grammar, and
+    some commands are then mutated so that they violate it.
+    """
 
     def __init__(self, rng, samples):
         self.rng, self.samples = rng, samples
         self.spec, self.edge_probability, self.repeats, self.last_key = None, 0.0, 1, ""
         self.focus_keys = []
-        """If not empty, nearly all commands use these keys."""
+        """If this list is not empty, nearly all commands use the keys in it."""
 
     def command(self, spec):
         """Returns the arguments of one request for `spec`, including the command name."""
         rng = self.rng
-        # One count for all repeated arguments, so that `numkeys`, keys, weights and stream ids agree.
+        # All repeatable arguments of a command are repeated equally often, so that `numkeys` matches the
+        # number of keys, and each key has one weight or stream ID.
         self.spec, self.edge_probability, self.repeats = spec, rng.choice([0, 0.15, 0.3, 0.6]), rng.choice([1, 1, 1, 2, 2, 3, 20])
         if self.edge_probability == 0 and rng.random() < 0.02:
             self.repeats = MANY_REPEATS
@@ -89,7 +95,7 @@ class Generator:
         return spec.name.split("|") + args
 
     def key(self, group=None):
-        """Returns a random key, usually of a type that suits the commands of `group`."""
+        """Returns a random key, usually of a type that suits the command group `group`."""
         rng, draw = self.rng, self.rng.random()
         keys = values.keys_for(rng, group)
         if self.focus_keys and draw > 0.05:
@@ -108,7 +114,8 @@ class Generator:
 
     def _argument(self, argument):
         args = [argument["token"]] if argument["token"] else []
-        # The grammar does not say whether a token is repeated with its value.
+        # The grammar does not say whether a keyword must be repeated before each of its values, as in
+        # `GET a GET b`, so try both forms.
         repeated_token = args[:] if self.rng.random() < 0.5 and argument["token"] != "WEIGHTS" else []
         for index in range(self.repeats if "multiple" in argument["flags"] else 1):
             args += repeated_token if index else []

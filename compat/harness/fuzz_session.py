@@ -1,4 +1,4 @@
-"""One connection of the command fuzzer: sends its requests, and checks that each one gets a reply."""
+"""A session of the command fuzzer: one connection that sends requests, and checks that each gets a reply."""
 
 import contextlib
 import io
@@ -11,22 +11,28 @@ from harness.resp import Resp, RespError, RawResp, encode
 HANG_SECONDS = 60.0
 """A connection that receives nothing for this long is reported as hung."""
 UNBLOCK_SECONDS = 0.03
-"""If nothing arrives for this long, the fuzzer ends a blocking command with `CLIENT UNBLOCK`."""
+"""If nothing arrives for this long, the session assumes that its command is blocked, and ends that command
+with `CLIENT UNBLOCK`.
+"""
 RECEIVED_BYTES_MAX = 8 << 20
-"""The fuzzer disconnects rather than read more than this, as any client may."""
+"""A session disconnects once it has received more than this many bytes. That is a valid test too, because a
+client may disconnect at any time.
+"""
 
 IRREGULAR = {"subscribe", "psubscribe", "ssubscribe", "unsubscribe", "punsubscribe", "sunsubscribe", "monitor", "client|reply", "quit"}
-"""After these commands there is not exactly one reply for each request."""
+"""After one of these commands, the server no longer sends exactly one reply for each request."""
 UNINTERRUPTIBLE = {"wait", "waitaof"}
-"""These wait for seconds, and `CLIENT UNBLOCK` does not end them."""
+"""These commands may block for several seconds, and `CLIENT UNBLOCK` does not end them."""
 
 
 class Finding(Exception):
-    """The server has panicked, hung, or used too much memory."""
+    """A failure that the fuzzer has found in the server, such as a panic, a hang or excessive memory use."""
 
 
 class _EndSession(Exception):
-    """Ends a session without a finding: more than `RECEIVED_BYTES_MAX` have arrived, or the fuzzer is locked out."""
+    """Ends a session without reporting a `Finding`. Raised if more than `RECEIVED_BYTES_MAX` bytes have
+    arrived, or if a fuzzed command has made the server reject the fuzzer's new connections.
+    """
 
 
 class _Receiver(io.RawIOBase):
@@ -52,11 +58,13 @@ class _Receiver(io.RawIOBase):
 
 
 class Session(threading.Thread):
-    """Sends `requests` to `address`. Each request is a pair: its name in the command table, and its arguments.
+    """Sends `requests` to `address`. Each request is a pair of a command name, such as `config|set`, and the
+    list of arguments to send.
 
-    `style` is `plain` (one request at a time), `pipelined`, or `abandoned` (the client disconnects without reading). With
-    `may_close`, the server may close the connection early. Afterwards `finding` describes the failure, if any, and `succeeded`
-    holds the names of the commands that got a reply other than an error.
+    `style` is `plain` (one request at a time), `pipelined`, or `abandoned` (the client disconnects without
+    reading). If `may_close` is true, the server is allowed to close the connection early. When the thread has
+    ended, `finding` describes the failure, if any, and `succeeded` holds the names of the commands that got a
+    reply other than an error.
     """
 
     def __init__(self, address, requests, style, may_close):
@@ -64,7 +72,9 @@ class Session(threading.Thread):
         self.address, self.requests, self.style, self.may_close = address, requests, style, may_close
         self.finding, self.succeeded, self.reply_count, self.client_id = None, set(), 0, None
         self.released = threading.Event()
-        """Set when the session has ended, or is waiting in an `UNINTERRUPTIBLE` command."""
+        """Set when the fuzzer need not wait for this session any longer: the session has ended, or it is
+        blocked and has an `UNINTERRUPTIBLE` command among its unanswered requests.
+        """
 
     def run(self):
         try:
@@ -86,7 +96,8 @@ class Session(threading.Thread):
 
     def _send_and_receive(self, connection):
         self.client_id = connection.pipeline([["CLIENT", "ID"]])[0][1:-2]
-        # QUIT is allowed in every state, and the server closes the connection only after everything before it is done.
+        # End the session with QUIT. It is allowed in every connection state, and the server closes the
+        # connection only after it has run all earlier requests.
         requests = [*self.requests, ("quit", ["QUIT"])]
         unsent = [encode(args) for _, args in requests]
         if self.style == "abandoned":
@@ -95,15 +106,17 @@ class Session(threading.Thread):
         for name, _ in requests:
             count = 1 if self.style == "plain" and name not in IRREGULAR else len(unsent)
             if name not in IRREGULAR:
-                # Closing with unread requests resets the connection, which discards the replies in transit. So an early
-                # QUIT is sent only after the replies before it have been read.
+                # The fuzzed requests may include a QUIT of their own. If the server closes the connection
+                # while later requests are unread, TCP resets the connection and discards the replies in
+                # transit. So send such a QUIT only after the replies to all earlier requests have been read.
                 names = [later for later, _ in requests[len(requests) - len(unsent) : -1]]
                 count = min(count, names.index("quit")) if "quit" in names else count
             if unsent:
                 try:
                     connection.socket.sendall(b"".join(unsent[:count]))
                 except (BrokenPipeError, ConnectionResetError):
-                    # The server closes the connection at an early QUIT, while later requests are still being sent.
+                    # This error is expected if the batch includes a fuzzed QUIT: the server closes the
+                    # connection while the later requests are still being sent.
                     if not any(name == "quit" for name, _ in requests[-len(unsent) :][: count - 1]):
                         raise
                     return
@@ -118,13 +131,14 @@ class Session(threading.Thread):
         if self.reply_count == len(self.requests):
             if (reply := self._next_reply(connection)) != b"+OK\r\n" and not self.may_close:
                 raise Finding(f"an extra or malformed reply: {reply[:200]!r}")
-        # The connection is reset if requests follow an early QUIT.
+        # TCP resets the connection if the server closes it at a fuzzed QUIT without reading the later
+        # requests.
         with contextlib.suppress(ConnectionResetError):
             self._record_reply(name, connection.reader.read())
 
     @staticmethod
     def _next_reply(connection):
-        """The next reply that is not a RESP3 push."""
+        """Returns the next reply, and skips any RESP3 push messages before it."""
         while (reply := connection.read_reply()).startswith(b">"):
             pass
         return reply
@@ -135,18 +149,20 @@ class Session(threading.Thread):
             self.succeeded.add(name)
 
     def _unblock(self):
+        """Sends `CLIENT UNBLOCK` for this session's client, on a second connection."""
         if any(name in UNINTERRUPTIBLE for name, _ in self.requests[self.reply_count :]):
             self.released.set()
         try:
             with Resp(self.address) as node:
                 node.call("CLIENT", "UNBLOCK", self.client_id or 0)
         except (OSError, RespError):
-            # A fuzzed password or client limit may lock the fuzzer out. A blocked command is then indistinguishable from a hang.
+            # After a fuzzed command has set a password or lowered the client limit, the second connection may
+            # be rejected. The session then cannot tell a blocked command from a hang, so it gives up.
             if self.may_close:
                 raise _EndSession from None
 
     def transcript(self):
-        """The requests, one on each line, with the first unanswered one marked."""
+        """Formats the requests, one per line. A `>` marks the first request that was not answered."""
         lines = [f"  {self.address}, {self.style}:"]
         for index, (_, args) in enumerate(self.requests):
             lines.append(f"  {'>' if index == self.reply_count else ' '} " + " ".join(map(_quote, args)))

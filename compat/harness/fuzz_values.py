@@ -1,13 +1,16 @@
 """The keys that the command fuzzer starts from, and the values that it uses as arguments.
 
-A pool is a pair: ordinary values, which let a command get past its parser, and edge cases.
+The fuzzer draws each argument from a *pool*, which is a pair of lists. The first list has ordinary values,
+which the server's argument parser accepts. The second list has edge cases.
 """
 
 import hashlib
 
 U64_MAX = 2**64 - 1
 LARGE = 1_500
-"""The size of a large collection: too many elements for a node to read or send in one piece."""
+"""The number of elements in a large collection. It is high enough that a node reads and sends the collection
+in several pieces.
+"""
 
 LIBRARY = """#!lua name=fuzz
 redis.register_function('run', function(keys, args) return redis.pcall(unpack(args)) end)
@@ -30,6 +33,7 @@ _LAST_ID = f"{U64_MAX}-{U64_MAX}"
 
 
 def _lines(*lines):
+    """Splits each line into the arguments of one command."""
     return [line.split() for line in lines]
 
 
@@ -80,10 +84,14 @@ KEYS = {
                               f"XGROUP CREATE @ g 0 ENTRIESREAD {2**63 - 1}"),
     },
 }  # fmt: skip
-"""By command group: each key, with the commands that create it. `@` stands for the key."""
+"""The test keys, by command group. Each key maps to the commands that create it, in which `@` stands for the
+key's name.
+"""
 
 KEY_GROUPS = {"bitmap": ["string"], "gyre": ["string"], "geo": ["geo", "geo", "sorted-set"], "sorted-set": ["sorted-set"] * 4 + ["set"]}
-"""Maps a command group to the groups in `KEYS` that suit it. By default, that is the group of the same name."""
+"""Maps a command group to the groups in `KEYS` whose keys its commands accept. A group that is listed several
+times is chosen more often. A command group without an entry uses the group of the same name in `KEYS`.
+"""
 
 ALL_KEYS = [key for keys in KEYS.values() for key in keys]
 UNUSUAL_KEYS = ["missing", "missing", "other", "", "{}", "{a}b", b"\xff\x00\r\n", "k" * 1_000]
@@ -172,18 +180,21 @@ SETTING_VALUES = [0, 0, 1, 1, 2, 10, 100, 60_000, 86_400, 1_000_000, "1mb", "171
 
 
 def keys_for(rng, group):
-    """Entries of `KEYS` that suit the commands of `group`; empty if there are none."""
+    """Returns a group of `KEYS` whose keys suit the command group `group`, or an empty dict if there is none.
+    """
     return KEYS.get(rng.choice(KEY_GROUPS.get(group, [group])), {})
 
 
 def setup_commands(key):
-    """The commands that create `key` of `KEYS`."""
+    """Returns the commands that create `key`, which is one of the keys in `KEYS`."""
     commands = next(keys[key] for keys in KEYS.values() if key in keys)
     return [[key if arg == "@" else arg for arg in args] for args in commands]
 
 
 def corrupt_payload(rng, payload):
-    """Changes a few bytes of a `DUMP` payload, and recomputes the checksum so that the payload reaches the value parser."""
+    """Changes a few bytes of a `DUMP` payload, and recomputes the checksum so that the server does not reject
+    the payload before it parses the value.
+    """
     body = bytearray(payload[:-10])
     for _ in range(rng.randint(1, 3)):
         offset = rng.randrange(len(body))
@@ -195,7 +206,9 @@ def corrupt_payload(rng, payload):
 
 
 def _crc64(data):
-    """CRC-64/REDIS: the Jones polynomial, reflected."""
+    """Computes the checksum that Redis uses for `DUMP` payloads: a reflected CRC-64 with the Jones
+    polynomial.
+    """
     crc = 0
     for byte in data:
         crc ^= byte

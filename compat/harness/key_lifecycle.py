@@ -1,21 +1,26 @@
-"""Generates commands that repeatedly create one key with different types, and delete or expire it in every possible way.
+"""Generates commands for the differential test that repeatedly create and remove one key.
 
-No state of an earlier generation of the key may be visible in a later one.
+The key is created with different types, and is deleted or expires in every possible way. Once it has been
+created again, nothing of its earlier value or expiry time may be visible.
 """
 
 from .random_commands import parse_templates
 
 KEY = b"a"
-# A command prefix that gives the key a 5 ms TTL and then runs the command, in one script. The sender must then wait `EXPIRY_WAIT_SECONDS`
-# for the key to expire.
+# When these arguments are put before a command, they form a script that gives the key a 5 ms TTL and then
+# runs the command. The caller must wait `EXPIRY_WAIT_SECONDS` after the script, so that the key has expired
+# before the next command.
 EXPIRE_AND_RUN = [b"EVAL", b"redis.call('PEXPIRE', KEYS[1], 5) redis.pcall(unpack(ARGV))", b"1", KEY]
 EXPIRY_WAIT_SECONDS = 0.01
 
-WRITES = parse_templates("""
+# Writes that create the key if it does not exist.
+CREATING_WRITES = parse_templates("""
 SET a 5|SET a 5 NX|SET a 7 KEEPTTL|INCR a|INCR a|INCR a|INCRBYFLOAT a 1
 SADD a x|HSET a x 1|HINCRBY a x 1|ZADD a 1 x|RPUSH a x|XADD a 1-* x 1|XGROUP CREATE a g 0 MKSTREAM
 """)
-# A round uses only one of these groups: Gyre's HyperLogLogs are always dense, so string commands would see other bytes than in Redis.
+# Each generated sequence uses either the string commands or the HyperLogLog commands below, but never both.
+# Gyre always stores a HyperLogLog in the dense encoding, so a string command that read one would return
+# different bytes than in Redis.
 EXCLUSIVE_GROUPS = [
     parse_templates("APPEND a 1|SETRANGE a 70000 x|SETBIT a 9 1|STRLEN a|GETDEL a|GETEX a PERSIST"),
     parse_templates("PFADD a x|PFADD a y|PFCOUNT a"),
@@ -29,8 +34,9 @@ READS = parse_templates("TYPE a|EXISTS a|KEYS a|GETRANGE a 0 3|PEXPIRETIME a|SCA
 
 
 def lifecycle_commands(rng, write_count):
-    """Returns `write_count` random writes as argument lists, each followed by the reads that show its effect."""
-    commands, templates = [], WRITES + rng.choice(EXCLUSIVE_GROUPS)
+    """Returns `write_count` random writes as argument lists, each followed by the reads that show its effect.
+    """
+    commands, templates = [], CREATING_WRITES + rng.choice(EXCLUSIVE_GROUPS)
     for _ in range(write_count):
         is_expiring = rng.random() < 0.15
         args = rng.choice(templates if is_expiring else templates + OTHER_WRITES).encode().split()

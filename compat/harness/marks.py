@@ -1,6 +1,7 @@
-"""Reads the marks of a framework test, and checks them against the framework's guarantee.
+"""Reads the marks of a framework test, and checks them against the framework's delivery guarantee.
 
-A *mark* is a line that a sender or worker appends to a shared file when it has done something, such as running a job.
+A *mark* is a line that a process of the framework appends to a shared file when it has done something, such
+as running a job. frameworks.py lists the expected marks and the guarantee of each framework.
 """
 
 import os
@@ -10,6 +11,9 @@ from collections import Counter
 from harness.frameworks import AT_MOST_ONCE, AT_LEAST_ONCE
 
 READY, WRONG = "ready", "wrong"
+"""A process that listens for messages writes the mark `READY` once it has subscribed. A mark that starts with
+`WRONG` reports an error that a process has detected.
+"""
 EXAMPLES_MAX = 5
 
 
@@ -46,7 +50,9 @@ class Marks:
 
 
 def check_marks(framework, expected, seen, kills):
-    """Describes what is wrong with the marks after `kills` server kills. Returns an empty string if they are correct."""
+    """Compares the marks that were `seen` with the `expected` ones, and describes what is wrong. Returns an
+    empty string if nothing is. `kills` is the number of times that a server was killed during the test.
+    """
     seen = Counter({mark: count for mark, count in seen.items() if mark != READY})
     missing, surplus = expected - seen, seen - expected
     unexpected = Counter({mark: count for mark, count in surplus.items() if mark not in expected})
@@ -58,8 +64,9 @@ def check_marks(framework, expected, seen, kills):
         return summarize({"lost": lost, "unexpected": unexpected})
     too_many_missing = missing if missing.total() > expected.total() // 2 else Counter()
     duplicated = duplicated if framework.guarantee == AT_MOST_ONCE else Counter()
-    # An increment whose reply was lost still took effect, so counter values may exceed the number of jobs. Only marks that report an error
-    # count as unexpected here.
+    # If the reply to an increment is lost, the sender retries the increment although it has taken effect. The
+    # recorded counter values may then exceed the number of jobs. So the only unexpected marks that fail the
+    # test here are those that report an error.
     wrong = Counter({mark: count for mark, count in unexpected.items() if mark.startswith(WRONG)})
     return summarize({"missing (more than half)": too_many_missing, "duplicated": duplicated, "unexpected": wrong})
 

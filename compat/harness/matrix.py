@@ -1,4 +1,7 @@
-"""The test matrix: which client runs which cases, and how its runner is started."""
+"""The test matrix: which client runs which test cases, and how its runner is started.
+
+A *runner* is a program that runs the cases with one client library. compat/README.md describes the cases.
+"""
 
 import os
 import sys
@@ -18,13 +21,19 @@ CLI = ["resp3", "follow", "formats", "bigkeys", "memkeys", "stat", "latency", "t
 PUBSUB = ("pubsub",)
 BENCHMARK = ["bench", "bench-p16", "bench-resp3", "bench-threads", "bench-cluster"]
 
-# Skipped by `--quick`.
+# The cases that `run.py --quick` skips.
 SLOW = {"64mib"}
 
 
 @dataclass(frozen=True)
 class Client:
-    """A client library, or one mode of it. `cluster` marks a Redis Cluster client, and `own_cases` are in addition to the common ones."""
+    """A client library, or one mode of a library.
+
+    `runtime` says how to start `runner`: `python` uses the current interpreter, `venv` uses a virtual
+    environment with the client packages, `node` uses Node.js, and `rust` builds the Rust runner. `cluster` is
+    true for a Redis Cluster client. `own_cases` lists the cases that this client runs in addition to the
+    common ones.
+    """
 
     name: str
     runtime: str
@@ -41,7 +50,7 @@ class Client:
         return shared + list(self.own_cases)
 
     def command(self):
-        """Returns the runner's command line and environment. Installs its packages if necessary."""
+        """Returns the runner's command line and environment. Installs the runner's packages if necessary."""
         if self.runtime == "rust":
             return [packages.rust_runner()], {}
         if self.runtime == "node":

@@ -1,7 +1,7 @@
 """Installs pinned versions of the client packages outside the checkout.
 
-The cache directory is `$GYRE_CACHE`, by default `~/.cache/gyre/compat`. Each installation is named after a hash of its requirements
-file, so it is reused until that file changes.
+The cache directory is `$GYRE_CACHE`, by default `~/.cache/gyre/compat`. Each installation is named after a
+hash of its requirements file, so it is reused until that file changes.
 """
 
 import fcntl
@@ -62,14 +62,18 @@ def rust_runner():
 
 
 def install_dir(kind, requirements, salt=""):
-    """The directory for an installation of `kind`. Its name depends on the contents of the file `requirements`."""
+    """Returns the directory for an installation. Its name consists of `kind`, such as `python`, and a hash of
+    `salt` and of the contents of the file `requirements`.
+    """
     with open(requirements, "rb") as file:
         digest = hashlib.sha256(file.read() + salt.encode()).hexdigest()[:12]
     return os.path.join(cache_dir(), f"{kind}-{digest}")
 
 
 def install_once(directory, install):
-    """Runs `install` unless it has already completed in `directory`. An incomplete installation is deleted and redone."""
+    """Runs `install` unless `directory` already holds a complete installation. An incomplete installation is
+    deleted and redone.
+    """
     stamp = os.path.join(directory, ".complete")
     os.makedirs(os.path.dirname(directory), exist_ok=True)
     # Without the lock, concurrent test runs would delete each other's incomplete installations.

@@ -1,4 +1,7 @@
-"""Generates random commands for the differential test. Most are valid, and all use a few keys so that they interact."""
+"""Generates random commands for the differential test (compat/differential.py).
+
+Most of the commands are valid. All of them use the same few keys, so that they affect each other's results.
+"""
 
 KEYS = [b"a", b"b", b"{t}c", b"{t}d", b"", b"\x00\r\n\xff key"]
 TEXTS = [b"", b"x", b"hello world", b"ohmytext", b"mynewtext", b"\x00\xff\x80\r\n", b"y" * 44, b"z" * 45]
@@ -11,7 +14,8 @@ FLOATS += [b"1e4932", b"1e4933", b"-1e4932", b"1e-4940", b"1e-5000", b"0x1p16383
 FLOATS += [b"9007199254740993", b"0.30000000000000004", b"1e400", b"123456789012345678901234567890"]
 OFFSETS = [b"0", b"1", b"2", b"5", b"7", b"8", b"9", b"31", b"44", b"100", b"1000", b"-1", b"-2", b"-5", b"-100"]
 OFFSETS += [b"536870911", b"536870912", b"4294967296", b"9223372036854775807", b"-9223372036854775808", b"x", b"1.5"]
-# No key expires during the test: each time is in the past, now, or far in the future.
+# Expiry times. Each one is in the past, now, or far in the future, so that no reply depends on how fast the
+# test runs.
 SECONDS = [b"200000", b"100000", b"-1", b"0", b"9223372036854775807", b"9223372036854775", b"-9223372036854775808", b"x"]
 MILLIS = [b"1000000", b"100000500", b"-1", b"0", b"9223372036854775807", b"-9223372036854775808", b"1.5", b""]
 AT_SECONDS = [b"99999999999", b"33177117420", b"1", b"0", b"-5", b"9223372036854775807", b"9223372036854776", b"soon"]
@@ -25,7 +29,8 @@ COUNTS = [b"0", b"1", b"2", b"3", b"9", b"-1", b"9223372036854775807", b"9223372
 LEX_BOUNDS = [b"-", b"+", b"-", b"+", b"[a", b"(a", b"[c", b"(c", b"[", b"(", b"[m", b"a", b""]
 GET_PATTERNS = [b"*", b"{t}*", b"*->a", b"#", b"a*", b"a"]
 DEGREES = [b"13.361389", b"38.115556", b"15.087269", b"37.502669", b"0", b"-122.4", b"86", b"181", b"x"]
-# No ID is derived from the current time, because the two servers receive a command at different times.
+# Stream IDs. None is derived from the current time, because Redis and Gyre receive a command at slightly
+# different times.
 IDS = [b"1", b"1-1", b"2", b"3-1", b"5", b"5-2", b"7-0", b"12", b"0", b"0-0", b"x", b"1-", b"18446744073709551615-18446744073709551615"]
 NEW_IDS = [b"%d-%d" % (ms, number) for ms in range(1, 30) for number in (0, 1)] + [b"5-*", b"9-*", b"20-*", b"0-0", b"x"]
 PATTERNS = [b"*", b"a", b"?", b"{t}*", b"[ab]", b"[^a]", b"\\a", b"", b"*\xff*"]
@@ -70,8 +75,10 @@ POOLS = {
     "word": [b"x", b"", b"NX", b"GET", b"BIT", b"0"],
 }
 
-# Template syntax: an uppercase word is sent literally, and a lowercase word is replaced by a value from its entry in `POOLS`. `name*`
-# stands for zero to three of the `OPTIONS` of that name, and `name+` for one to four repetitions.
+# Commands are generated from templates such as `SET key value set*`. An uppercase word is sent literally, and
+# a lowercase word is replaced by a value from its entry in `POOLS`. `name*` stands for zero to three of the
+# options in `OPTIONS[name]`. `name+` stands for one to four values from `POOLS[name]`, or for one to four
+# pairs of values if `PAIRS` has an entry for it.
 OPTIONS = {
     "set": [*EXPIRY, "NX", "XX", "GET", "KEEPTTL"],
     "getex": [*EXPIRY, "PERSIST"],
@@ -174,20 +181,23 @@ def parse_templates(text):
     return text.replace("\n", "|").strip("|").split("|")
 
 
-COMMANDS = parse_templates(STRINGS)
-# Half of the rounds use the string commands. The others use one or two of these families, plus `KEYS_OF_ANY_TYPE`.
+STRING_TEMPLATES = parse_templates(STRINGS)
+# The test sends commands in sequences called rounds. Half of the rounds use `STRING_TEMPLATES`. Each of the
+# other rounds uses one or two of these families of commands, plus `KEYS_OF_ANY_TYPE`.
 FAMILIES = [parse_templates(text) for text in (HASHES, SETS, LISTS, SORTED_SETS, SORTED_SETS, STREAMS, STREAMS, HYPERLOGLOGS)]
 
 
 def choose_templates(rng):
     """Chooses the command templates for one round."""
     if rng.random() < 0.5:
-        return COMMANDS
+        return STRING_TEMPLATES
     return [template for family in rng.sample(FAMILIES, rng.choice([1, 1, 2])) for template in family] + parse_templates(KEYS_OF_ANY_TYPE)
 
 
 def random_command(rng, templates):
-    """Returns a random command, as a list of arguments, from one of `templates`. One in five is mutated."""
+    """Returns a random command, as a list of arguments, from one of `templates`. One command in five is
+    mutated, so that it may be invalid.
+    """
     args = list(expand(rng, rng.choice(templates)))
     if rng.random() < 0.2:
         mutate(rng, args)
@@ -207,7 +217,7 @@ def expand(rng, template):
             for _ in range(rng.randint(1, 4)):
                 yield from expand(rng, PAIRS.get(word, word[:-1]))
         elif word == "command":
-            yield from expand(rng, rng.choice(COMMANDS))
+            yield from expand(rng, rng.choice(STRING_TEMPLATES))
         else:
             yield rng.choice(POOLS[word]) if word in POOLS else word.encode()
 
@@ -244,13 +254,16 @@ def is_nondeterministic(args):
 
 
 def hits_redis_quirk(args):
-    """Whether the reference Redis may store a different result, because of a bug or an old version.
+    """Whether Redis may store a different result than Gyre, because of a bug in Redis or because the Redis
+    version is older than 7.2.
 
-    SORT is affected by the errno bug described in `allowed.py`, and BITFIELD treats the smallest integer as an overflow.
+    Redis's SORT may reject valid numbers (see the comment on `errno` in allowed.py), and its BITFIELD treats
+    the minimum 64-bit integer as an overflow.
     """
     name, options = args[0].upper(), [arg.upper() for arg in args]
     if name == b"XSETID":
-        # Since Redis 7.2, the last ID must not be lower than a deleted ID.
+        # Since Redis 7.2, XSETID rejects an ID that is lower than the ID of a deleted entry. Allow only
+        # `90-1`, which is higher than all IDs in `NEW_IDS`.
         return args[2:3] != [b"90-1"]
     if name == b"XREADGROUP":
         # Redis treats the maximum ID as `>`.

@@ -1,4 +1,8 @@
-"""Downloads Redis's own test suite from the distribution's source package into the cache directory, and patches it for Gyre."""
+"""Downloads Redis's own test suite into the cache directory, and patches the suite for Gyre.
+
+The suite is taken from the Linux distribution's source package of Redis. It consists of Tcl files, which it
+calls *units*.
+"""
 
 import glob
 import os
@@ -8,25 +12,30 @@ from harness.packages import install_dir, install_once, run
 
 VERSION = "7.0"
 APT_SOURCES = "/etc/apt/sources.list"
-# The suite configures Redis's encodings and persistence. Gyre has no such settings, and an error would abort the test unit, so the first
-# patch skips these CONFIG calls.
+# The suite configures Redis's encodings and persistence. Gyre has no such settings, and the resulting error
+# would abort the unit. So the first patch skips the CONFIG commands for the settings that match this pattern.
 REDIS_ONLY_SETTINGS = "(hash|list|set|zset)-max-|list-compress-|hll-sparse-|sanitize-|save$|save |rdb-"
+# The end of the Tcl procedure through which the suite sends commands.
 CALL = '    [srv $level "client"] {*}$args\n}'
+# Tcl code that waits until the client `$id` is blocked, and then unblocks it.
 UNBLOCK = """wait_for_condition 500 10 {[string match *flags=b* [r client list id $id]]} else {fail "not blocked"}
         r client unblock $id"""
+# Each patch is a file, a text in that file, and the replacement for that text.
 PATCHES = [
     (
         "tests/test_helper.tcl",
         CALL,
         f'    if {{[regexp -nocase {{^config (set|get) ({REDIS_ONLY_SETTINGS})}} $args]}} {{return "[lindex $args 2] 0"}}\n{CALL}',
     ),
-    # Since Redis 7.2, scores are printed in the shortest form that round-trips. Make Tcl do the same, and avoid random scores below 0.001,
-    # which it still formats differently.
+    # Since Redis 7.2, scores are printed in the shortest form that round-trips. Make Tcl print them in that
+    # form too. Also avoid random scores below 0.001, which Tcl still formats differently.
     ("tests/test_helper.tcl", "set tcl_precision 17", "set tcl_precision 0"),
     ("tests/unit/type/zset.tcl", "set score [expr rand()]", "set score [expr {rand() + 1}]"),
     # These tests are tagged as needing a dedicated server, but also work against an external one.
     ("tests/unit/pubsubshard.tcl", 'external:skip"}} {\n    test "SPUBLISH/SSUBSCRIBE basics"', '"}} {\n    test "SPUBLISH/SSUBSCRIBE basics"'),
-    # So do these. Also, since Redis 7.2, permission errors name the user and are worded differently for keys and channels.
+    # The ACL tests also work against an external server, despite their tag. In addition, update the replies
+    # that they expect: since Redis 7.2, permission errors name the user, and are worded differently for keys
+    # and channels.
     ("tests/unit/acl.tcl", '{"acl external:skip"}} {\n    test {Connections start', '{"acl"}} {\n    test {Connections start'),
     ("tests/unit/acl.tcl", "on nopass resetchannels &foo", "on nopass sanitize-payload resetchannels &foo"),
     ("tests/unit/acl.tcl", '"This user has', '"User scripter has'),
@@ -35,20 +44,22 @@ PATCHES = [
     ("tests/unit/acl-v2.tcl", '"This user has', '"User command-test has'),
     ("tests/unit/acl-v2.tcl", "NOPERM*keys*", "NOPERM*key*"),
     ("tests/unit/acl.tcl", "NOPERM*channels*", "NOPERM*channel*"),
-    # Gyre has no MIGRATE.
+    # Gyre has no MIGRATE, so disable the checks between these two comments.
     ("tests/unit/acl-v2.tcl", "        # Test migrate, which is marked with incomplete keys", "        if 0 {"),
     ("tests/unit/acl-v2.tcl", "        # Test SORT, which is marked with incomplete keys", "        }"),
-    # This test assumes an order between two clients. Wait for the first to block, as Redis 7.2's version does. Otherwise `$` may resolve to
-    # the entry that is added next, and the test hangs.
+    # This test assumes that one client's XREADGROUP blocks before another client's commands run. Wait until
+    # the first client has blocked, as the test does in Redis 7.2. Otherwise `$` may resolve to the entry that
+    # the second client adds, and the test hangs.
     (
         "tests/unit/type/stream-cgroups.tcl",
         'STREAMS mystream "$"\n        r DEL mystream',
         'STREAMS mystream "$"\n        wait_for_blocked_clients_count 1\n        r DEL mystream',
     ),
-    # This test waits for any blocked client, which may be one that the previous test has just closed. It then unblocks no client, and
-    # hangs.
+    # This test waits until any client is blocked. That may be a client that the previous test has just
+    # disconnected. `CLIENT UNBLOCK` then runs too early and has no effect, and the test hangs.
     ("tests/unit/type/list.tcl", "wait_for_blocked_client\n        r client unblock $id", UNBLOCK),
-    # The push must arrive before this timeout, even on a busy machine.
+    # Another client must push to the list before this blocking pop times out. Lengthen the timeout, so that
+    # the test also passes on a busy machine.
     ("tests/unit/type/list.tcl", "$pop blist1 0.1", "$pop blist1 9.1"),
     # This test assumes that an earlier stream test has emptied the database.
     ("tests/unit/keyspace.tcl", "test {MOVE basic usage} {", "test {MOVE basic usage} {\n        r flushdb"),
@@ -56,7 +67,9 @@ PATCHES = [
 
 
 def directory():
-    """Returns the root of the patched source tree, which contains `tests`. Downloads it if necessary."""
+    """Returns the root of the patched source tree, which contains `tests`. Downloads and patches the tree if
+    necessary.
+    """
     root = install_dir("redis-source", __file__)
 
     def install():
@@ -79,7 +92,8 @@ def _source(root):
 def _fetch(root):
     """Downloads the source package with apt.
 
-    The machine's apt sources usually omit source packages, so this uses private copies of them that list only `deb-src`.
+    The machine's apt sources usually omit source packages, so this function runs apt with its own copies of
+    the source lists, in which every entry is changed to `deb-src`.
     """
     parts = os.path.join(root, "parts")
     os.makedirs(parts)

@@ -1,6 +1,6 @@
-"""Minimal RESP clients, with which the harness queries a server without a client library.
+"""Minimal RESP clients, with which the tests query a server without a client library.
 
-These are test tools, not clients under test.
+The tests use these clients only as tools. The clients under test are listed in matrix.py.
 """
 
 import socket
@@ -36,7 +36,9 @@ class Resp:
         self.socket.close()
 
     def call(self, *arguments):
-        """Sends a command and returns its reply. Raises `RespError` for an error reply, and `OSError` for a lost connection."""
+        """Sends a command and returns its reply. Raises `RespError` for an error reply, and `OSError` for a
+        lost connection.
+        """
         self.socket.sendall(encode(arguments))
         reply = self._read()
         if isinstance(reply, RespError):
@@ -121,7 +123,9 @@ def cluster_info(address, timeout_s=1.0):
 
 
 def wait_until(description, condition, timeout_s, interval_s=0.05):
-    """Polls `condition()` until it is true. After `timeout_s` seconds, raises a `TimeoutError` that includes `description`."""
+    """Polls `condition()` until it is true. After `timeout_s` seconds, raises a `TimeoutError` that includes
+    `description`.
+    """
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:

@@ -1,8 +1,10 @@
 """Common code of the Python runners: parses the arguments, runs the test cases and prints the results.
 
-A runner prints one JSON line per case: `{"client", "case", "ok", "detail", "ms"}`. A case is a function or coroutine function that
-takes the `Job`, and fails by raising an exception. Each case has its own timeout and opens its own connections, so that a failure does
-not affect the next case.
+A *runner* is a program that compat/run.py starts to run the test cases with one client library. It prints one
+line of JSON per case, with the fields `client`, `case`, `ok`, `detail` and `ms`.
+
+A case is a function or coroutine function that takes the `Job`, and fails by raising an exception. Each case
+has its own timeout and opens its own connections, so that a failure does not affect the next case.
 """
 
 import argparse
@@ -23,8 +25,9 @@ DETAIL_CHARS_MAX = 500
 class Job:
     """The work that `run.py` gives to one runner.
 
-    `entry` is the node to connect to, and `cluster_entry` is the same for a client in cluster mode. `many` is the number of keys or
-    commands in bulk cases. `flush` allows a case to flush databases.
+    `entry` is the address of the node to connect to. `cluster_entry` is the address for a client in cluster
+    mode, which may differ when the tests run against real Redis. `many` is the number of keys or commands in
+    the cases that use many of them, such as `scan` and `pipeline`. `flush` allows a case to flush databases.
     """
 
     client: str
@@ -37,8 +40,8 @@ class Job:
     flush: bool
 
     def key(self, case, name=""):
-        """A key that is unique to this run and case. The keys of a case share a hash tag, as cluster clients require in multi-key
-        commands.
+        """Returns a key that is unique to this run and case. All keys of a case have the same hash tag,
+        because cluster clients require the keys of one command to be in the same slot.
         """
         return f"{{{self.prefix}:{case}}}:{name}"
 
@@ -132,6 +135,8 @@ def truncated_repr(value):
 
 
 def patterned_bytes(size):
-    """Returns `size` bytes that repeat with a long, odd period, so that a misplaced chunk is detected."""
+    """Returns `size` bytes of a pattern that repeats only every 65,537 bytes. Because that period is not a
+    multiple of any usual buffer size, a chunk that ends up at the wrong offset changes the value.
+    """
     period = bytes((i * 7 + (i >> 8) * 13 + (i >> 16)) & 0xFF for i in range(65_537))
     return (period * (size // len(period) + 1))[:size]

@@ -1,6 +1,7 @@
-"""Starts and stops the servers under test: a cluster of `gyre server` processes, or real Redis as the reference.
+"""Starts and stops the servers under test: a Gyre cluster, or real Redis for comparison.
 
-Each process runs in its own session, and is stopped by its PID, never by name.
+Each process runs in its own Unix session. It is stopped by its PID and never by its name, so that other
+servers on the machine are not affected.
 """
 
 import os
@@ -29,7 +30,9 @@ def free_ports(count):
 
 
 def free_base_port(count):
-    """Returns the first of `count` consecutive free loopback ports. The peer ports, 10,000 higher, are free too."""
+    """Returns the first of `count` consecutive free loopback ports. The corresponding peer ports, on which
+    Gyre nodes talk to each other and which are 10,000 higher, are free too.
+    """
     for base in range(12_000 + os.getpid() % 100 * 40, 20_000, 40):
         ports = [port + offset for port in range(base, base + count) for offset in (0, 10_000)]
         if all(map(_is_free, ports)):
@@ -81,7 +84,9 @@ class Process:
 
 
 class Servers:
-    """Base class for servers that a test starts, kills and restarts. Subclasses set `ports`, `processes` and `directory`."""
+    """Base class for servers that a test starts, kills and restarts. Subclasses set `ports`, `processes` and
+    `directory`.
+    """
 
     @property
     def addresses(self):
@@ -131,10 +136,11 @@ class GyreCluster(Servers):
         os.makedirs(data_dir, exist_ok=True)
         command = [self.binary, "server", "--dir", data_dir, "--bind", "127.0.0.1"]
         command += ["--port", str(self.ports[index]), "--peer-port", str(self.peer_ports[index])]
-        # The nodes share the machine with clients and other jobs. A long stall timeout keeps a slow node from being treated as
-        # unresponsive.
+        # The nodes share the machine with the clients and with other processes, so they may be slow. The long
+        # stall timeout prevents a slow node from being treated as unresponsive by its peers.
         command += ["--seeds", seeds, "--stall-timeout-ms", "10000", *self.extra_flags]
-        # Use two workers by default, so that communication between workers is also tested on a small machine.
+        # Use two workers by default, so that communication between workers is tested even on a machine with
+        # few cores.
         command += [] if "--workers" in self.extra_flags else ["--workers", "2"]
         self.processes[index] = Process(command, os.path.join(self.directory, f"node{index}.log"))
 
@@ -162,7 +168,9 @@ class GyreCluster(Servers):
         return "pending" if is_pending else step, states.count(b"active")
 
     def wait_ready(self):
-        """Waits until every node reports a complete, healthy cluster. On failure, the exception includes the nodes' logs."""
+        """Waits until every node reports a complete, healthy cluster. On failure, the exception includes the
+        nodes' logs.
+        """
         try:
             wait_until("every node reports cluster_state:ok and knows all nodes", self._ready, READY_SECONDS)
         except (TimeoutError, RuntimeError) as error:
@@ -181,7 +189,9 @@ class GyreCluster(Servers):
 
 
 class RedisReference:
-    """Real Redis: one server for standalone clients, and a Redis Cluster of `cluster_nodes` servers for cluster clients."""
+    """Real Redis: one server for standalone clients, and a Redis Cluster of `cluster_nodes` servers for
+    cluster clients.
+    """
 
     def __init__(self, binary="redis-server", cluster_nodes=3):
         self.binary = binary
@@ -191,7 +201,9 @@ class RedisReference:
 
     @staticmethod
     def _ports(count):
-        """Returns `count` free ports that are low enough for their cluster bus ports (+ 10,000) to be valid."""
+        """Returns `count` free ports, none of them above 55,535. Redis Cluster adds 10,000 to a port to get
+        the port of its cluster bus, and that sum must be a valid port too.
+        """
         for _ in range(100):
             ports = free_ports(count)
             if max(ports) <= 55_535:
@@ -237,7 +249,9 @@ class RedisReference:
 
 
 class DurableRedis(Servers):
-    """One real Redis that syncs every write to disk, so that it loses nothing on SIGKILL. It is used like a `GyreCluster`."""
+    """One real Redis server that syncs every write to disk, so that it loses nothing on SIGKILL. A test can
+    start, kill and restart it with the same methods as a `GyreCluster`.
+    """
 
     def __init__(self, binary="redis-server"):
         self.binary = binary

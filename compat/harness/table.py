@@ -1,4 +1,8 @@
-"""Formats the results as text: one table for the shared cases, and one for each client that has its own cases."""
+"""Formats the results of compat/run.py as text tables.
+
+One table shows the test cases that all clients share. Each client that has cases of its own gets an
+additional table.
+"""
 
 from harness import matrix
 
@@ -6,7 +10,9 @@ PASSED, FAILED, NOT_RUN = "✓", "✗", "–"
 
 
 def render(clients, results):
-    """Returns all tables. A cell is ✓ only if the case passed through every entry node."""
+    """Returns all tables as one string. Each client runs a case once per *entry node*, the node that it
+    connects to. A table shows ✓ only if all of those runs have passed.
+    """
     shared = [case for case in matrix.COMMON + matrix.STANDALONE_ONLY if any(r["case"] == case for r in results)]
     parts = []
     if shared:
@@ -36,7 +42,9 @@ def _cell(client, case, results):
 
 
 def failures(results):
-    """Lists each failure with its entry nodes and reason. Failures of one case with the same reason are merged."""
+    """Lists each failure with its reason and the entry nodes on which it occurred. Failures with the same
+    client, case and reason are listed once.
+    """
     entries_by_failure = {}
     for result in results:
         if not result["ok"]:

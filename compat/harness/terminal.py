@@ -1,4 +1,7 @@
-"""Runs an interactive program on a pseudo-terminal of 50 × 200 characters, sends it keystrokes and reads its output."""
+"""Runs an interactive program on a pseudo-terminal, sends it keystrokes and reads its output.
+
+The terminal has 50 rows and 200 columns.
+"""
 
 import contextlib
 import fcntl
@@ -16,7 +19,9 @@ ESCAPE = re.compile(rb"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 class Terminal:
-    """A context manager that runs the program. Colors and cursor movements are stripped from its output."""
+    """A context manager that runs the program `command`. Colors and cursor movements are stripped from its
+    output.
+    """
 
     def __init__(self, command):
         self.command = command
@@ -45,7 +50,9 @@ class Terminal:
             os.write(self.master, character.encode())
 
     def read_until(self, text):
-        """Reads until `text` appears, and returns the output up to and including it. Fails after `WAIT_SECONDS`."""
+        """Reads until `text` appears, and returns the output up to and including it. Fails after
+        `WAIT_SECONDS`.
+        """
         deadline = time.monotonic() + WAIT_SECONDS
         wanted = text.encode()
         while wanted not in self.output:
@@ -57,8 +64,9 @@ class Terminal:
     def enter(self, line, reply, prompt="> "):
         """Enters a line, and waits for `reply` and the next prompt. Returns the output after `reply`.
 
-        `reply` must not occur in the line, because the line is echoed. Call this only after the prompt has appeared: redis-cli
-        discards earlier input.
+        `reply` must not occur in `line`, because the program echoes the line, and the echo would be mistaken
+        for the reply. Call this method only after the prompt has appeared, because redis-cli discards any
+        input that arrives before then.
         """
         self.type(line)
         self.type("\r")

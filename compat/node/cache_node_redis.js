@@ -1,7 +1,10 @@
 'use strict';
-// Reads a frequently written key and a constant key through node-redis's client-side cache, until stdin is closed.
-// Prints each value of the first key with the times of its first and last read, in milliseconds since the Unix epoch.
-// The last line has the number of reads of the constant key.
+// A reader that compat/client_cache.py starts. Until stdin is closed, it reads two keys through node-redis's
+// client-side cache: `cache:busy`, which changes frequently, and `cache:quiet`, which never changes.
+//
+// For each value of `cache:busy`, it prints the value and the times at which it first and last read that
+// value, in milliseconds since the Unix epoch. The last line is `quiet N 0`, where N is the number of reads
+// of `cache:quiet`. The 0 only gives that line three fields, like the other lines.
 
 const { createClient } = require('redis');
 

@@ -1,5 +1,6 @@
 'use strict';
-// Adapters for ioredis: the standalone client and the cluster driver. workload.js describes their interface.
+// Runs the test cases of workload.js with ioredis's standalone client or cluster client. Each client is
+// wrapped in an adapter, whose methods are listed at the top of workload.js.
 
 const { Redis, Cluster } = require('ioredis');
 const { run } = require('./runner.js');
@@ -12,7 +13,8 @@ async function open(job, address, db) {
   const client = isCluster(job)
     ? new Cluster([{ host, port: Number(port) }], { lazyConnect: true })
     : new Redis({ host, port: Number(port), db, lazyConnect: true, connectionName: 'compat' });
-  client.on('error', () => {}); // a lost connection is reported here too; the client reconnects by itself
+  // Ignore error events. They report lost connections, after which the client reconnects by itself.
+  client.on('error', () => {});
   await client.connect();
   return isCluster(job) ? clusterAdapter(client, job) : standaloneAdapter(client);
 }
@@ -36,38 +38,43 @@ function standaloneAdapter(redis) {
 }
 
 function clusterAdapter(cluster, job) {
-  const node = () => cluster.nodes('master').find((each) => `${each.options.host}:${each.options.port}` === job.entry);
+  const entryNode = () => cluster.nodes('master').find((each) => `${each.options.host}:${each.options.port}` === job.entry);
   return adapter(cluster, {
     async callEntry(args) {
-      if (!node()) { // ioredis drops a disconnected node from its pool until it refreshes the slot map
+      if (!entryNode()) {
+        // ioredis drops a disconnected node from its pool, and adds it again when the slot map is refreshed.
         await new Promise((done) => cluster.refreshSlotsCache(done));
         throw new Error('the entry node is not in the connection pool');
       }
-      return node().call(...args);
+      return entryNode().call(...args);
     },
     nodes: async () => cluster.nodes('master'),
     scan: async (match) => (await Promise.all(cluster.nodes('master').map((each) => scanNode(each, match)))).flat(),
-    async pipeline(commands) { // ioredis's cluster pipelines require all keys to be on one node
+    // Send the commands individually, because a cluster pipeline in ioredis needs all keys on one node.
+    async pipeline(commands) {
       const settled = await Promise.allSettled(commands.map((args) => cluster.call(...args)));
       return settled.map((each) => (each.status === 'fulfilled' ? each.value : each.reason));
     },
   });
 }
 
-/** Wraps `client`: exposes its methods under uppercase names, and adds the shared helpers and `extra`. */
+/**
+ * Returns an adapter for `client`. It has the client's own methods under uppercase names, the helper methods
+ * that are the same for standalone and cluster clients, and the methods in `extra`.
+ */
 function adapter(client, extra) {
   const common = {
     setWith: (key, value, options) => client.set(key, value, ...optionArgs(options)),
     getexWith: (key, options) => client.getex(key, ...optionArgs(options)),
-    buffer: (key) => client.getBuffer(key),
+    getBuffer: (key) => client.getBuffer(key),
     zadd: (key, scores) => client.zadd(key, ...Object.entries(scores).flatMap(([member, score]) => [score, member])),
     zunionstore: (destination, weights) => client.zunionstore(
       destination, Object.keys(weights).length, ...Object.keys(weights), 'WEIGHTS', ...Object.values(weights),
     ),
-    ranked: async (key) => toScoredPairs(await client.zrange(key, 0, -1, 'WITHSCORES')),
+    membersWithScores: async (key) => toScoredPairs(await client.zrange(key, 0, -1, 'WITHSCORES')),
     popMin: async (key) => toScoredPairs(await client.zpopmin(key))[0],
-    fields: async (key) => toPairs((await client.hscan(key, 0, 'COUNT', 100))[1]),
-    members: async (key) => (await client.sscan(key, 0, 'COUNT', 100))[1],
+    hscanPage: async (key) => toPairs((await client.hscan(key, 0, 'COUNT', 100))[1]),
+    sscanPage: async (key) => (await client.sscan(key, 0, 'COUNT', 100))[1],
     lpopMany: (key, count) => client.lpop(key, count),
     call: (_key, ...rest) => client.call(...rest),
     close: async () => client.disconnect(),
@@ -77,12 +84,12 @@ function adapter(client, extra) {
   });
 }
 
-/** `{ EX: 10, NX: true }` as command arguments. */
+/** Converts options such as `{ EX: 10, NX: true }` to command arguments. */
 function optionArgs(options) {
   return Object.entries(options).flatMap(([name, value]) => (value === true ? [name] : [name, value]));
 }
 
-/** `[a, 1, b, 2]` as `[[a, 1], [b, 2]]`. */
+/** Converts a flat list such as `[a, 1, b, 2]` to pairs: `[[a, 1], [b, 2]]`. */
 function toPairs(flat) {
   return Array.from({ length: flat.length / 2 }, (_, i) => flat.slice(2 * i, 2 * i + 2));
 }

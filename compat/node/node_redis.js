@@ -1,6 +1,7 @@
 'use strict';
-// Adapters for node-redis: the standalone client with RESP3 (its default) or RESP2, and the cluster driver.
-// workload.js describes their interface.
+// Runs the test cases of workload.js with node-redis: its standalone client, using RESP3 (the default) or
+// RESP2, or its cluster client. Each client is wrapped in an adapter, whose methods are listed at the top of
+// workload.js.
 
 const { createClient, createCluster, RESP_TYPES } = require('redis');
 const { run } = require('./runner.js');
@@ -13,7 +14,8 @@ async function open(job, address, database) {
   const client = isCluster(job)
     ? createCluster({ rootNodes: [{ url: `redis://${address}` }] })
     : createClient({ url: `redis://${address}`, database, RESP: job.client.endsWith('resp2') ? 2 : 3 });
-  client.on('error', () => {}); // a lost connection is reported here too; the client reconnects by itself
+  // Ignore error events. They report lost connections, after which the client reconnects by itself.
+  client.on('error', () => {});
   await client.connect();
   return isCluster(job) ? clusterAdapter(client, job) : standaloneAdapter(client);
 }
@@ -35,10 +37,10 @@ function standaloneAdapter(client) {
 }
 
 function clusterAdapter(cluster, job) {
-  const node = async () => cluster.nodeClient(cluster.masters.find((each) => each.address === job.entry));
+  const entryNode = async () => cluster.nodeClient(cluster.masters.find((each) => each.address === job.entry));
   return adapter(cluster, {
     call: (key, ...args) => cluster.sendCommand(key, false, args),
-    callEntry: async (args) => (await node()).sendCommand(args),
+    callEntry: async (args) => (await entryNode()).sendCommand(args),
     nodes: () => Promise.all(cluster.masters.map((each) => cluster.nodeClient(each))),
     async scan(match) {
       const parts = await Promise.all(cluster.masters.map(async (each) => scanNode(await cluster.nodeClient(each), match)));
@@ -47,25 +49,28 @@ function clusterAdapter(cluster, job) {
   });
 }
 
-/** Wraps `client`: exposes its methods, and adds the shared helpers and `extra`. */
+/**
+ * Returns an adapter for `client`. It has the client's own methods, the helper methods that are the same for
+ * standalone and cluster clients, and the methods in `extra`.
+ */
 function adapter(client, extra) {
   const common = {
     setWith: (key, value, options) => client.set(key, value, toSetOptions(options)),
     getexWith: (key, options) => client.getEx(key, options.PERSIST ? { type: 'PERSIST' } : { type: 'EX', value: options.EX }),
-    buffer: (key) => client.withTypeMapping(AS_BUFFER).get(key),
+    getBuffer: (key) => client.withTypeMapping(AS_BUFFER).get(key),
     zadd: (key, scores) => client.zAdd(key, Object.entries(scores).map(([value, score]) => ({ value, score }))),
     zunionstore: (destination, weights) =>
       client.zUnionStore(destination, Object.entries(weights).map(([key, weight]) => ({ key, weight }))),
-    ranked: async (key) => (await client.zRangeWithScores(key, 0, -1)).map(({ value, score }) => [value, score]),
+    membersWithScores: async (key) => (await client.zRangeWithScores(key, 0, -1)).map(({ value, score }) => [value, score]),
     async popMin(key) {
       const { value, score } = await client.zPopMin(key);
       return [value, score];
     },
-    async fields(key) {
+    async hscanPage(key) {
       const { entries } = await client.hScan(key, '0', { COUNT: 100 });
       return entries.map(({ field, value }) => [field, value]);
     },
-    members: async (key) => (await client.sScan(key, '0', { COUNT: 100 })).members,
+    sscanPage: async (key) => (await client.sScan(key, '0', { COUNT: 100 })).members,
     lpopMany: (key, count) => client.lPopCount(key, count),
     async pipeline(commands) { // node-redis pipelines the commands of one event-loop tick automatically
       const settled = await Promise.allSettled(commands.map((args) => extra.call(args[1], ...args)));

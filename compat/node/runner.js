@@ -1,12 +1,15 @@
 'use strict';
-// The test runner for Node clients: parses the arguments, runs the cases in order, and prints the results. It has the same
-// contract as harness/runner.py: one JSON line per case, `{client, case, ok, detail, ms}`. A case fails by throwing, has its
-// own deadline, and opens its own connections.
+// Common code of the Node.js programs that compat/run.py starts to test a client library: parses the
+// arguments, runs the test cases in order, and prints the results.
+//
+// The arguments and the output are the same as in harness/runner.py. The output has one line of JSON per
+// case, with the fields `client`, `case`, `ok`, `detail` and `ms`. A case fails by throwing. Each case has
+// its own deadline, and opens its own connections.
 
 const CASE_MS = 100_000;
-const DETAIL_MAX = 500;
+const DETAIL_CHARS_MAX = 500;
 
-/** Parses the command line into a job. */
+/** Parses the command line into a job: the client to test, the nodes, the cases to run, and their options. */
 function parseArguments(argv) {
   const job = { many: 10_000, flush: false };
   for (let i = 0; i < argv.length; i += 1) {
@@ -17,13 +20,16 @@ function parseArguments(argv) {
   job.many = Number(job.many);
   job.nodes = job.nodes.split(',');
   job.cases = job.cases.split(',');
-  // The keys of a case share a hash tag, so cluster drivers accept them in one command. `spread` keys have no hash tag.
+  // `job.key` gives all keys of a case the same hash tag, so that cluster clients accept them in one command.
+  // `job.untaggedKey` adds no hash tag, so its keys are spread over many slots.
   job.key = (name, rest = '') => `{${job.prefix}:${name}}:${rest}`;
-  job.spread = (name, rest = '') => `${job.prefix}:${name}:${rest}`;
+  job.untaggedKey = (name, rest = '') => `${job.prefix}:${name}:${rest}`;
   return job;
 }
 
-/** Runs the job's cases, which `cases` maps from name to async function, and then exits. */
+/**
+ * Runs the cases that the command line selects, and then exits. `cases` maps case names to async functions.
+ */
 async function run(cases) {
   const job = parseArguments(process.argv.slice(2));
   for (const name of job.cases) {
@@ -49,23 +55,23 @@ async function run(cases) {
 function describe(error) {
   const stack = (error && error.stack) || '';
   const frame = stack.split('\n').find((line) => line.includes('workload.js')) || '';
-  return `${error && error.name}: ${error && error.message} ${frame.trim()}`.slice(0, DETAIL_MAX);
+  return `${error && error.name}: ${error && error.message} ${frame.trim()}`.slice(0, DETAIL_CHARS_MAX);
 }
 
-/** Fails unless the two are equal as JSON (buffers byte for byte). */
+/** Throws unless `actual` and `expected` have the same JSON form. Buffers are compared byte for byte. */
 function equal(actual, expected, label = 'reply') {
   const same = Buffer.isBuffer(expected)
     ? Buffer.isBuffer(actual) && actual.equals(expected)
     : JSON.stringify(actual) === JSON.stringify(expected);
-  if (!same) throw new Error(`${label}: expected ${short(expected)}, got ${short(actual)}`);
+  if (!same) throw new Error(`${label}: expected ${abbreviate(expected)}, got ${abbreviate(actual)}`);
 }
 
 /** Fails unless `low <= actual <= high`. */
 function between(actual, low, high, label = 'reply') {
-  if (!(actual >= low && actual <= high)) throw new Error(`${label}: expected ${low}..${high}, got ${short(actual)}`);
+  if (!(actual >= low && actual <= high)) throw new Error(`${label}: expected ${low}..${high}, got ${abbreviate(actual)}`);
 }
 
-function short(value) {
+function abbreviate(value) {
   if (Buffer.isBuffer(value)) return `${value.length} bytes ${value.subarray(0, 40).toString('latin1')}`;
   return String(JSON.stringify(value)).slice(0, 160);
 }
@@ -75,7 +81,10 @@ function sleep(ms) {
   return new Promise((resolve) => setTimeout(resolve, ms));
 }
 
-/** Returns the result of `request`. Retries errors for up to five seconds, so that the client can reconnect. */
+/**
+ * Returns the result of `request`. If it fails, retries it for up to five seconds, so that the client can
+ * reconnect.
+ */
 async function eventually(request) {
   const deadline = Date.now() + 5_000;
   for (;;) {

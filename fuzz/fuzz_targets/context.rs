@@ -1,5 +1,6 @@
-//! Fuzzes the causal contexts of one key, including forged ones with a valid checksum. Each context must have
-//! exactly one token, and the key must stay readable.
+//! Fuzzes the causal contexts of one key, including forged ones with a valid checksum. Each context must
+//! correspond to exactly one token (the text form of a context, which clients see). The key must stay
+//! readable after sibling writes with any context.
 #![no_main]
 
 use gyre_cluster::rmw::Rmw;

@@ -1,5 +1,5 @@
-//! Fuzzes the cursor and options of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`. An element scan must advance or
-//! end.
+//! Fuzzes the cursor and options of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`. A scan of a collection must return
+//! either a greater cursor than it was given, or 0, which ends the scan.
 #![no_main]
 
 use std::hint::black_box;
@@ -11,7 +11,7 @@ use gyre_fuzz::client::commands::options::{parse_cursor, parse_scan};
 use gyre_fuzz::{Key, split_args};
 use libfuzzer_sys::fuzz_target;
 
-/// Pairs of a scan command and a key with more elements than fit in one reply.
+/// Each scan command, paired with a collection of the matching type that is too large for one reply.
 static KEYS: LazyLock<[(&str, Key); 3]> = LazyLock::new(|| {
     let numbers: Vec<String> = (0..300).map(|number| number.to_string()).collect();
     [("hset", "hscan"), ("sadd", "sscan"), ("zadd", "zscan")].map(|(add, scan)| {

@@ -1,5 +1,6 @@
-//! Fuzzes the HTTP request targets and headers that hyper accepts. The first input line is the target, and
-//! each further line is a header value.
+//! Fuzzes Gyre's parsing of HTTP request targets (path and query) and headers. It skips those that hyper, the
+//! HTTP library, would already have rejected. The first line of the input is the request target, and each
+//! further line is the value of one header.
 #![no_main]
 
 use std::hint::black_box;

@@ -1,5 +1,6 @@
-//! Fuzzes the bytes on a peer link. They must never authenticate, and must decode to the same frames however
-//! they are split.
+//! Fuzzes the bytes that a node receives on a link to a peer. The handshake must never accept fuzzed bytes as
+//! an authenticated peer. The bytes must also decode to the same messages, no matter how they are split into
+//! reads.
 #![no_main]
 
 use gyre_cluster::frame::{FrameError, FrameLimits, Reassembler};
@@ -20,14 +21,15 @@ fn assert_never_authenticates<'p>(mut handshake: Handshake, chunks: impl Iterato
             Err(error) => {
                 return assert!(
                     !matches!(error, HandshakeError::IdInUse { .. }),
-                    "unauthenticated input must not stop a node"
+                    "unauthenticated input must not cause `IdInUse`, which makes the node exit"
                 );
             }
         }
     }
 }
 
-/// The messages in `chunks`, and the error that ended them, if any.
+/// Reassembles the frames in `chunks`. Returns the complete messages, and the error that stopped the
+/// decoding, if any.
 fn frames<'p>(chunks: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<u8>>, Option<FrameError>) {
     let mut reassembler = Reassembler::new(FrameLimits::default());
     let (mut buffer, mut messages) = (Vec::new(), Vec::new());
@@ -58,8 +60,9 @@ fuzz_target!(|input: &[u8]| {
         uptime_ms: 1,
         versions: (1, 1),
     };
-    // Derive the secret from the input, because the fuzzer observes comparisons and would learn a constant
-    // proof.
+    // Derive the secret from the input. With a constant secret, the bytes by which a peer proves that it
+    // knows the secret could be constant too. The fuzzer observes comparisons, so it would learn those bytes
+    // and authenticate.
     let secret = ClusterSecret([b"secret", input].concat());
     assert_never_authenticates(Handshake::accept(&identity, 2, &secret, [1; 32]), chunks());
     assert_never_authenticates(Handshake::dial(&identity, 1, &secret, [1; 32], &mut Vec::new()), chunks());

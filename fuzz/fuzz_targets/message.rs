@@ -1,5 +1,5 @@
-//! Fuzzes peer messages and their nested payloads. Whatever decodes must re-encode to valid bytes, and so
-//! must merged topologies.
+//! Fuzzes peer messages and their nested payloads. If a message decodes, then encoding it must give bytes
+//! that decode again. The result of merging two decoded topologies must also encode to bytes that decode.
 #![no_main]
 
 use gyre_cluster::bootstrap::BootstrapMessage;
@@ -22,6 +22,7 @@ macro_rules! assert_reencodes {
     };
 }
 
+/// Wraps an encoder that appends to a buffer in a function that returns the encoded bytes.
 fn to_vec_with<T>(encode: fn(&T, &mut Vec<u8>)) -> impl Fn(&T) -> Vec<u8> {
     move |message| {
         let mut out = Vec::new();
@@ -30,6 +31,8 @@ fn to_vec_with<T>(encode: fn(&T, &mut Vec<u8>)) -> impl Fn(&T) -> Vec<u8> {
     }
 }
 
+/// Merges the topology in `bytes`, if it decodes, into `local`, and asserts that the result is still
+/// decodable.
 fn merge(local: &mut Option<Topology>, bytes: &[u8]) {
     let Ok(remote) = Topology::decode(bytes) else { return };
     let local = local.get_or_insert_with(|| remote.clone());

@@ -1,4 +1,5 @@
-//! Fuzzes the RESP parser. It must never panic, and must give the same result however the input is split.
+//! Fuzzes the RESP parser. It must never panic, and must give the same result no matter how the input is
+//! split into reads.
 #![no_main]
 
 use gyre_protocol::{Limits, Parsed, Parser, ProtocolError};
@@ -7,7 +8,7 @@ use libfuzzer_sys::fuzz_target;
 const LIMITS: Limits =
     Limits { bulk_bytes_max: 4096, arguments_max: 64, inline_bytes_max: 256, ..Limits::DEFAULT };
 
-/// The requests in `chunks`, and the error that ended them, if any.
+/// The requests in `chunks`, and the error that stopped the parsing, if any.
 fn parse_all<'p>(chunks: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<Vec<u8>>>, Option<ProtocolError>) {
     let (mut parser, mut buffer, mut requests) = (Parser::new(), Vec::new(), Vec::new());
     for chunk in chunks {

@@ -1,5 +1,7 @@
-//! Fuzzes import files and `RESTORE` payloads with a valid checksum, then runs arbitrary commands on the
-//! restored key.
+//! Fuzzes the readers of RDB and append-only files, and the decoding of `RESTORE` payloads.
+//!
+//! The whole input is read as a file of each kind. Then its first part (see `gyre_fuzz::parts`) gets a valid
+//! checksum and is restored as a payload. Each further part is run as a command on the restored key.
 #![no_main]
 
 use std::hint::black_box;
@@ -28,8 +30,8 @@ fuzz_target!(|input: &[u8]| {
     }
     for args in parts.map(split_args) {
         let name = String::from_utf8_lossy(args[0]).to_ascii_lowercase();
-        // Clients cannot call the internal `gyre.*` commands. The random-element commands may reply with 256
-        // MiB, which would take all the fuzzer's time.
+        // Clients cannot call the internal `gyre.*` commands. Commands that return random elements, such as
+        // `SRANDMEMBER`, can build a reply of 256 MiB, which would take all the fuzzer's time.
         if !name.starts_with("gyre.") && !name.contains("rand") {
             key.run(args[0], &args[1..]);
         }

@@ -4,8 +4,8 @@ mod key;
 
 pub use key::{KEY, Key, NOW};
 
-/// Selected server source files, under their original module paths. Depending on the whole server would
-/// require RocksDB.
+/// Selected server source files, under their original module paths. They are compiled into this crate,
+/// because a dependency on the server crate would require building RocksDB.
 #[path = "../../src/client"]
 pub mod client {
     pub mod acl {
@@ -28,11 +28,12 @@ pub mod client {
     }
 }
 
-/// Separates the parts of an input. Unlike a length prefix, it stays valid when the fuzzer inserts bytes.
+/// Some targets need several byte strings, such as a sequence of messages. They split one fuzzer input into
+/// *parts* at this separator. Unlike a length prefix, a separator stays valid when the fuzzer inserts bytes.
 const SEPARATOR: &[u8] = b"\n--\n";
 const PARTS_MAX: usize = 16;
 
-/// Splits an input into its parts, of which there is at least one.
+/// Splits a fuzzer input at each `SEPARATOR`. Yields at least one part, and at most `PARTS_MAX`.
 pub fn parts(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(input);
     let next = move || {

@@ -6,10 +6,10 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use gyre_protocol::{Limits, Parsed, Parser, Resp, Writer};
 use redis_protocol::resp2;
 
-/// Requests in one read buffer, as a pipelining client sends them.
+/// The number of requests in one read buffer, as a pipelining client sends them.
 const PIPELINE: usize = 16;
 
-/// redis-benchmark's requests with `-d 64`.
+/// Named pipelines of the requests that `redis-benchmark -d 64` sends (64-byte values).
 fn streams() -> [(&'static str, Vec<u8>); 3] {
     let set = format!("*3\r\n$3\r\nSET\r\n$16\r\nkey:000000000001\r\n$64\r\n{}\r\n", "x".repeat(64));
     [

@@ -4,8 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Up to this many bytes of a [`Reservation`] do not count against its budget. Small requests therefore
-/// never fail because large ones have exhausted the budget, and never touch its shared counter.
+/// Up to this many bytes of a [`Reservation`] do not count against its budget. Small requests therefore never
+/// fail because large ones have exhausted the budget, and they never update the atomic counter that all
+/// threads share.
 pub const UNCOUNTED_BYTES: usize = 64 << 10;
 
 /// A memory limit that is shared by [reservations](Reservation) on all threads.
@@ -37,7 +38,7 @@ impl MemoryBudget {
     }
 }
 
-/// The memory that one request holds. Dropping the reservation returns it to the budget.
+/// The memory that one request holds. Dropping the reservation returns that memory to the budget.
 #[derive(Debug)]
 pub struct Reservation {
     budget: Arc<MemoryBudget>,
@@ -53,7 +54,7 @@ impl Reservation {
     /// Reserves `bytes` more. Call it before allocating them.
     ///
     /// # Errors
-    /// The budget has too little left. The reservation is unchanged.
+    /// [`BudgetExhausted`] if the budget has too few bytes left. The reservation is then unchanged.
     pub fn grow(&mut self, bytes: usize) -> Result<(), BudgetExhausted> {
         let total = self.bytes.checked_add(bytes).ok_or(BudgetExhausted)?;
         let charged = counted_bytes(total) - counted_bytes(self.bytes);
@@ -71,7 +72,7 @@ impl Reservation {
     /// Returns `bytes` to the budget.
     ///
     /// # Panics
-    /// The reservation is smaller than `bytes`.
+    /// If the reservation is smaller than `bytes`.
     pub fn shrink(&mut self, bytes: usize) {
         assert!(bytes <= self.bytes, "cannot release {bytes} bytes of a reservation of {}", self.bytes);
         let returned = counted_bytes(self.bytes) - counted_bytes(self.bytes - bytes);
@@ -92,7 +93,8 @@ fn counted_bytes(bytes: usize) -> usize {
     bytes.saturating_sub(UNCOUNTED_BYTES)
 }
 
-/// A [`MemoryBudget`] has too little left. The request may succeed once others have ended.
+/// The error when a [`MemoryBudget`] has too few bytes left for a request. The request may succeed once other
+/// requests have ended and returned their memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BudgetExhausted;
 

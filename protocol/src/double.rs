@@ -1,10 +1,11 @@
 //! Formats floating-point numbers as Redis 7.2 does.
 
-/// Whole numbers up to this magnitude are formatted as integers (`double2ll`: `LLONG_MAX / 2`).
+/// Whole numbers up to this magnitude are formatted as integers. The value is `LLONG_MAX / 2`, the limit in
+/// Redis's `double2ll`.
 const INTEGER_MAGNITUDE_MAX: f64 = 4_611_686_018_427_387_904.0;
 
 /// Formats `value` like Redis's `d2string`: as an integer if it is one, and otherwise with the fewest digits
-/// that round-trip, in the layout of `fpconv_dtoa`.
+/// that round-trip, choosing between plain and scientific notation as Redis's `fpconv_dtoa` does.
 pub fn format(value: f64) -> String {
     if value.is_nan() {
         return "nan".to_owned();
@@ -19,14 +20,16 @@ pub fn format(value: f64) -> String {
     if value == 0.0 {
         return format!("{sign}0");
     }
-    // Rust prints the shortest digits too: "d.ddde±x".
+    // Like Redis, Rust prints the fewest digits that round-trip. `{:e}` gives them in a form such as
+    // `1.25e-3`.
     let scientific = format!("{:e}", value.abs());
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     let digits: String = mantissa.chars().filter(|c| *c != '.').collect();
     format!("{sign}{}", layout(&digits, exponent.parse().unwrap_or(0)))
 }
 
-/// Places the decimal point in `digits`, whose first digit has the weight 10^`exponent`.
+/// Writes a number in plain or scientific notation, given its significant `digits`. The first digit has the
+/// place value 10^`exponent`.
 fn layout(digits: &str, exponent: i32) -> String {
     let count = i32::try_from(digits.len()).unwrap_or(i32::MAX);
     // The number is digits · 10^shift.

@@ -2,7 +2,7 @@
 
 use thiserror::Error;
 
-/// A request is unparsable, and so is everything after it.
+/// Why a request cannot be parsed. The rest of the input on that connection cannot be parsed either.
 ///
 /// Send [`ProtocolError::to_string`] as an error reply, except for [`ProtocolError::Http`], and then close
 /// the connection.
@@ -14,16 +14,17 @@ pub enum ProtocolError {
     /// The length after `$` is invalid or exceeds [`crate::Limits::bulk_bytes_max`].
     #[error("ERR Protocol error: invalid bulk length")]
     InvalidBulkLength,
-    /// An argument does not begin with `$`. A line break is shown as a space.
+    /// An argument does not begin with `$`. If the byte found instead is a line break, the message shows it
+    /// as a space.
     #[error("ERR Protocol error: expected '$', got '{}'", printable(*.got))]
     ExpectedDollar {
         /// The byte found instead.
         got: u8,
     },
-    /// The line after `*` is too long.
+    /// The line that starts with `*` is longer than [`crate::Limits::inline_bytes_max`].
     #[error("ERR Protocol error: too big mbulk count string")]
     MultibulkCountTooLong,
-    /// The line after `$` is too long.
+    /// A line that starts with `$` is longer than [`crate::Limits::inline_bytes_max`].
     #[error("ERR Protocol error: too big bulk count string")]
     BulkCountTooLong,
     /// An inline command is longer than [`crate::Limits::inline_bytes_max`].
@@ -38,8 +39,8 @@ pub enum ProtocolError {
     /// An argument is longer than an unauthenticated client may send.
     #[error("ERR Protocol error: unauthenticated bulk length")]
     UnauthenticatedBulkLength,
-    /// The whole request exceeds [`crate::Limits::request_bytes_max`]. Redis closes such a connection without
-    /// a reply (`client-query-buffer-limit`).
+    /// The whole request exceeds [`crate::Limits::request_bytes_max`]. Redis has no such message: at its
+    /// `client-query-buffer-limit`, it closes the connection without a reply.
     #[error("ERR Protocol error: too big request")]
     RequestTooBig,
     /// The input is HTTP, possibly a cross-protocol attack from a web page. It gets no reply.

@@ -13,7 +13,8 @@ pub fn is_http_keyword(name: &[u8]) -> bool {
 /// Whether the inline command `args` is part of an HTTP request: it starts with a name matched by
 /// [`is_http_keyword`], or is a request line with any method (RFC 9112, section 3).
 ///
-/// Redis executes such a request line if its method is a command name, which a web page can arrange.
+/// Redis checks only for the keywords. But a web page can choose any method, including a command name, and
+/// Redis would then execute the request line as that command.
 pub(crate) fn is_http_line(args: Args<'_>) -> bool {
     is_http_keyword(args.arg(0)) || (args.len() == 3 && args.arg(2).starts_with(b"HTTP/"))
 }

@@ -2,12 +2,13 @@
 
 use crate::request::Span;
 
-/// Splits `line` into arguments, appending their unquoted bytes to `bytes` and one span each to `spans`.
-/// Returns `None` if the quotes are unbalanced.
+/// Splits `line` into arguments, appending their unquoted bytes to `bytes` and the range of each argument
+/// within `bytes` to `spans`. Returns `None` if the quotes are unbalanced.
 ///
-/// `"…"` supports the escapes `\n \r \t \b \a \xHH`, and `\` before any other character. `'…'` supports only
-/// `\'`. A quote may open in the middle of an argument, but a closing quote must be followed by a space or
-/// the end of the line. A NUL byte ends the line, because Redis uses C strings.
+/// `"…"` supports the escapes `\n \r \t \b \a \xHH`, and `\` before any other character stands for that
+/// character. `'…'` supports only `\'`. A quote may open in the middle of an argument, but a closing quote
+/// must be followed by a space or the end of the line. A NUL byte ends the line, as it does in Redis, which
+/// treats the line as a C string.
 pub(crate) fn split(line: &[u8], bytes: &mut Vec<u8>, spans: &mut Vec<Span>) -> Option<()> {
     let line = line.split(|byte| *byte == 0).next().unwrap_or_default();
     let mut rest = line;

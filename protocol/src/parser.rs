@@ -16,7 +16,8 @@ use crate::http::is_http_line;
 use crate::inline;
 use crate::request::{Args, Span};
 
-/// Span capacity retained between requests. Any excess from a larger request is freed.
+/// Between requests, the parser keeps capacity for this many [`Span`]s (argument positions). If a request
+/// needed more, the excess is freed.
 const SPANS_RETAINED: usize = 1024;
 
 /// Capacity for unquoted inline arguments that is retained between requests, in bytes.
@@ -33,7 +34,9 @@ pub struct Limits {
     pub inline_bytes_max: usize,
     /// Maximum size of a whole request (Redis: `client-query-buffer-limit`). At most `u32::MAX`.
     pub request_bytes_max: usize,
-    /// Whether exceeding `bulk_bytes_max` or `arguments_max` yields the "unauthenticated …" errors.
+    /// Whether these limits are for a client that has yet to authenticate. If so, exceeding `bulk_bytes_max`
+    /// or `arguments_max` is reported as [`ProtocolError::UnauthenticatedBulkLength`] or
+    /// [`ProtocolError::UnauthenticatedMultibulkLength`].
     pub unauthenticated: bool,
 }
 
@@ -61,7 +64,8 @@ impl Default for Limits {
 /// What [`Parser::parse`] found at the start of the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Parsed {
-    /// A complete request of `consumed` bytes. [`Parser::args`] returns its arguments until the next call.
+    /// A complete request of `consumed` bytes. [`Parser::args`] returns its arguments until [`Parser::parse`]
+    /// is called again.
     Request {
         /// Bytes to drop from the front of the buffer, once the arguments are no longer needed.
         consumed: usize,
@@ -73,21 +77,23 @@ pub enum Parsed {
     },
     /// The request is incomplete. Call again with the same bytes and more appended.
     Incomplete {
-        /// A lower bound on the missing bytes: the rest of the current argument, or 1.
+        /// A lower bound on the number of missing bytes: the size of the rest of the current argument if its
+        /// length is known, and otherwise 1.
         missing_bytes: usize,
     },
 }
 
-/// The parser's position within a request.
+/// The parser's position within a request. `searched` is the offset in the buffer up to which the parser has
+/// already looked for the end of the current line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// Before the first byte.
     Start,
-    /// In the `*count` line, which has been searched for its end up to `searched`.
+    /// In the `*count` line.
     Count { searched: usize },
-    /// In an inline command, which has been searched for a line feed up to `searched`.
+    /// In an inline command.
     Inline { searched: usize },
-    /// At an argument's `$length` line, which has been searched for its end up to `searched`.
+    /// In an argument's `$length` line.
     Length { searched: usize },
     /// In an argument of `length` bytes.
     Bulk { length: usize },
@@ -99,8 +105,10 @@ pub struct Parser {
     stage: Stage,
     /// Offset of the next line or argument.
     offset: usize,
-    /// Arguments still to come.
+    /// The number of arguments still to come.
     remaining: usize,
+    /// The byte ranges of the arguments parsed so far: within `inline` for an inline command, and otherwise
+    /// within the read buffer.
     spans: Vec<Span>,
     /// Unquoted arguments of an inline command; empty for an array.
     inline: Vec<u8>,
@@ -159,7 +167,7 @@ impl Parser {
         self.spans.capacity() * size_of::<Span>() + self.inline.capacity()
     }
 
-    /// Reads `*count`.
+    /// Reads the `*count` line, and then the arguments.
     #[inline]
     fn count(&mut self, buffer: &[u8], searched: usize, limits: &Limits) -> Result<Parsed, ProtocolError> {
         let (count, next) = match line(buffer, 0, searched, limits.inline_bytes_max) {
@@ -250,7 +258,7 @@ impl Parser {
         remaining == 0
     }
 
-    /// Reads `$length`; `None` when its line is not complete.
+    /// Reads a `$length` line. Returns `None` if the line is not complete yet.
     #[inline]
     fn length(
         &mut self,
@@ -335,7 +343,7 @@ enum Line {
         value: i64,
         next: usize,
     },
-    /// No carriage return before `searched`.
+    /// The line is not complete yet. The buffer has no carriage return in this line before offset `searched`.
     Incomplete {
         searched: usize,
     },
@@ -343,7 +351,8 @@ enum Line {
     TooLong,
 }
 
-/// Parses the line at `start`, which has already been searched for its end up to `searched`.
+/// Parses the `*count` or `$length` line at offset `start`. Earlier calls have already looked for the end of
+/// the line up to offset `searched`.
 #[inline]
 fn line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> Line {
     let Some(text) = buffer.get(start..) else {
@@ -372,6 +381,7 @@ fn short_length(text: &[u8]) -> Option<(usize, usize)> {
     }
 }
 
+/// The general case of [`line()`]: the number has several digits, or the line is incomplete or invalid.
 #[cold]
 fn long_line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> Line {
     let from = searched.max(start);

@@ -6,13 +6,14 @@ use crate::writer::{Resp, Writer};
 
 /// A RESP reply.
 ///
-/// Its nesting depth is determined by the code that builds it, never by a client, so it is safe to write
-/// recursively.
+/// The code that builds a reply limits its nesting depth, so a client cannot make the recursion in
+/// [`Reply::write`] overflow the stack.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reply {
     /// `+OK`.
     Ok,
-    /// A simple string. It must be a single line, and must not come from a client.
+    /// A simple string. It must be a single line, and must not contain text from a client, because a line
+    /// break in it would corrupt the reply stream.
     Simple(Cow<'static, str>),
     /// An error, which begins with its code (`ERR …`). Line breaks become spaces when written.
     Error(Cow<'static, str>),
@@ -41,13 +42,14 @@ pub enum Reply {
     },
     /// An out-of-band message.
     Push(Vec<Reply>),
-    /// Several consecutive replies, as sent by commands that change subscriptions.
+    /// Several consecutive replies, as sent by commands such as `SUBSCRIBE`, which reply once per channel.
     Multiple(Vec<Reply>),
     /// A list of pairs: a flat array in RESP2, and an array of two-element arrays in RESP3.
     Pairs(Vec<(Reply, Reply)>),
     /// A reply that is already encoded.
     Raw(Vec<u8>),
-    /// A result for each key: an array of two-element arrays in RESP2, and a map in RESP3.
+    /// A result for each key, as in the reply to `XREAD`: an array of two-element arrays in RESP2, and a map
+    /// in RESP3.
     ByKey(Vec<(Reply, Reply)>),
     /// A preformatted decimal number, such as a coordinate: a bulk string in RESP2, and a double in RESP3.
     Decimal(Vec<u8>),

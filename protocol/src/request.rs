@@ -44,14 +44,14 @@ impl<'a> Args<'a> {
         self.spans.get(index).map(|span| self.slice(*span))
     }
 
-    /// The argument at `index`, or an empty slice if it is out of range. For commands whose arity has been
-    /// checked.
+    /// The argument at `index`, or an empty slice if it is out of range. Use it when the number of arguments
+    /// has already been checked.
     #[inline]
     pub fn arg(&self, index: usize) -> &'a [u8] {
         self.get(index).unwrap_or_default()
     }
 
-    /// The arguments from `index` onward, which are empty if it is out of range.
+    /// The arguments from `index` onward. The result is empty if `index` is out of range.
     #[inline]
     pub fn from(&self, index: usize) -> Self {
         Self { bytes: self.bytes, spans: self.spans.get(index..).unwrap_or_default() }
@@ -155,7 +155,7 @@ impl OwnedArgs {
     fn extended_with(mut self, items: impl IntoIterator<Item: AsRef<[u8]>>) -> Self {
         for item in items {
             let fits = self.push(item.as_ref());
-            debug_assert!(fits, "arguments of one request stay under 4 GiB");
+            debug_assert!(fits, "the arguments of one request must total less than 4 GiB");
         }
         self
     }
@@ -175,8 +175,8 @@ impl OwnedArgs {
         self.spans.is_empty()
     }
 
-    /// The argument at `index`, or an empty slice if it is out of range. For commands whose arity has been
-    /// checked.
+    /// The argument at `index`, or an empty slice if it is out of range. Use it when the number of arguments
+    /// has already been checked.
     pub fn get(&self, index: usize) -> &[u8] {
         self.args().arg(index)
     }

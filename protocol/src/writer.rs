@@ -12,8 +12,9 @@ pub enum Resp {
 
 /// Appends replies to an output buffer.
 ///
-/// Types that RESP2 lacks are written as Redis writes them: maps as arrays of twice the length, sets and
-/// pushes as arrays, doubles, big numbers and verbatim strings as bulk strings, booleans as 0 and 1.
+/// Types that RESP2 lacks are written as Redis writes them: a map becomes an array of alternating keys and
+/// values, and a set or push becomes an array. Doubles, big numbers and verbatim strings become bulk strings,
+/// and booleans become 0 and 1.
 ///
 /// ```
 /// use gyre_protocol::{Resp, Writer};
@@ -68,7 +69,8 @@ impl<'o> Writer<'o> {
         self.out.extend_from_slice(b"+OK\r\n");
     }
 
-    /// A simple string. `text` must be a single line, and must not come from a client.
+    /// A simple string. `text` must be a single line, and must not contain text from a client, because a line
+    /// break in it would corrupt the reply stream.
     #[inline]
     pub fn simple(&mut self, text: &str) {
         debug_assert!(!text.contains(['\r', '\n']), "a simple string is one line: {text:?}");
@@ -202,6 +204,7 @@ impl<'o> Writer<'o> {
         }
     }
 
+    /// Appends a header whose type byte is `resp2` or `resp3`, depending on the protocol version.
     #[inline]
     fn versioned_header(&mut self, resp2: u8, resp3: u8, items: usize) {
         let kind = match self.resp {

@@ -12,8 +12,8 @@ thread_local! {
     static BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-// SAFETY: every call goes to the system's allocator unchanged; counting touches a thread-local without a
-// destructor.
+// SAFETY: every call goes to the system allocator unchanged. The counter is a thread-local without a
+// destructor, so using it neither allocates nor panics.
 #[expect(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -55,7 +55,7 @@ fn pipelined_requests_are_parsed_without_allocation() {
     let stream =
         format!("{set}*2\r\n$3\r\nget\r\n$1\r\nk\r\nPING\r\nSET k 'v v'\r\n").repeat(64).into_bytes();
     let mut parser = Parser::new();
-    assert_eq!(drain(&mut parser, &stream), 256, "the first pass allocates the parser's buffers");
+    assert_eq!(drain(&mut parser, &stream), 256, "warm-up pass, to allocate the parser's buffers");
     let bytes = allocated(|| assert_eq!(drain(&mut parser, &stream), 256));
     assert_eq!(bytes, 0);
 }

@@ -1,19 +1,20 @@
-//! Differential tests with redis-protocol 6 as the oracle: both implementations must decode and encode valid
-//! input identically.
+//! Differential tests with version 6 of the `redis-protocol` crate as the reference implementation (the
+//! *oracle*): both implementations must decode and encode valid input identically.
 //!
-//! Excluded because of defects in the oracle (a test confirms each defect, to keep this list accurate):
-//! - For integers just below 10^15 and higher powers of ten, it reserves one byte too many. That leaves an
-//!   extra NUL in the stream unless the caller truncates it, as these tests do.
-//! - It rejects inline commands.
-//! - It has no size limits: `*1000000000` waits for a billion arguments.
+//! These cases are not compared, because of defects in the oracle (a test confirms each defect, to keep this
+//! list accurate):
+//! - For integers just below a power of ten from 10^15 upward, the oracle reserves one byte too many. That
+//!   leaves an extra NUL in the stream unless the caller truncates it, as these tests do.
+//! - The oracle rejects inline commands.
+//! - The oracle has no size limits: after `*1000000000`, it waits for a billion arguments.
 //!
-//! Excluded because the two need not agree:
-//! - The oracle overflows its stack on deeply nested arrays (measured at 5–32 kB of `*1\r\n`). Gyre's
-//!   requests never nest.
+//! These cases are not compared exactly, because the two implementations need not agree on them:
+//! - The oracle overflows its stack on deeply nested arrays (in our measurements, 5–32 kB of repeated
+//!   `*1\r\n` were enough). Gyre's requests never nest.
 //! - Doubles are formatted differently (the oracle writes `1e+19` as `10000000000000000000`), so they are
 //!   compared as numbers.
-//! - The oracle's maps and sets are unordered, so they are compared with a single entry, and only when
-//!   decoding.
+//! - The oracle's maps and sets are unordered, so the tests generate maps and sets of only one entry. They
+//!   check that the oracle decodes them correctly, but not that it encodes them to the same bytes.
 
 use gyre_protocol::{Limits, Parsed, Parser, Reply, Resp, Writer};
 use proptest::prelude::{Just, Strategy, any, prop, prop_oneof, proptest};
@@ -105,7 +106,8 @@ fn frame3(reply: &Reply) -> Frame3 {
             let number = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
             Frame3::Double { data: number.unwrap_or(f64::NAN), attributes }
         }
-        // These are not single frames: one is a sequence, and the other was encoded by another node.
+        // These have no equivalent frame: `Multiple` is a sequence of replies, and `Raw` holds bytes that are
+        // already encoded.
         other @ (Reply::Multiple(_) | Reply::Raw(_)) => panic!("{other:?} is not generated"),
     }
 }
@@ -126,6 +128,7 @@ fn bulk() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(any::<u8>(), 0..200)
 }
 
+/// Generates replies that contain no other replies.
 fn leaf() -> impl Strategy<Value = Reply> {
     prop_oneof![
         Just(Reply::Ok),
@@ -178,7 +181,8 @@ proptest! {
         let ours = encode_with_gyre(&reply, Resp::Two);
         let frame = frame2(&reply);
         assert_eq!(resp2::decode::decode(&ours).expect("valid"), Some((frame.clone(), ours.len())));
-        // The oracle encodes every null as `$-1`, and RESP3 types through their RESP2 frames.
+        // The oracle encodes every null as `$-1`, whereas Gyre encodes a null array as `*-1`. So the bytes
+        // are not compared for a reply that contains a null array.
         if oracle_encodes_identically(&reply) && !format!("{reply:?}").contains("NullArray") {
             assert_eq!(encode2(&frame), ours);
         }

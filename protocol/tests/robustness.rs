@@ -1,4 +1,5 @@
-//! No client input makes the unquoting of inline commands panic, loop or return wrong arguments.
+//! Tests that the parser recovers arbitrary bytes from the quoted and escaped arguments of an inline command,
+//! without panicking or looping forever.
 
 use gyre_protocol::{Limits, Parsed, Parser};
 use proptest::prelude::{any, prop, proptest};

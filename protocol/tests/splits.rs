@@ -1,4 +1,5 @@
-//! The parser's result does not depend on how the input is split, and no input makes it panic.
+//! Tests that the parser's result does not depend on how the input is split into reads, and that no input
+//! makes the parser panic.
 
 use gyre_protocol::{Limits, Parsed, Parser, ProtocolError};
 use proptest::prelude::{Just, Strategy, any, prop, prop_oneof, proptest};
@@ -12,7 +13,8 @@ const SMALL: Limits = Limits {
     unauthenticated: false,
 };
 
-/// The requests of one connection, and the error that ended it, if any.
+/// The requests of one connection, the error that ended the connection, if any, and the bytes of an
+/// incomplete last request.
 #[derive(Debug, PartialEq, Eq, Default)]
 struct Session {
     requests: Vec<Vec<Vec<u8>>>,
@@ -57,7 +59,8 @@ fn assert_independent_of_splits(stream: &[u8], size: usize) {
     assert_eq!(session(stream.chunks(size), &SMALL), whole, "{}", stream.escape_ascii());
 }
 
-/// Streams that look like RESP more often than random bytes do.
+/// Generates byte streams from valid and invalid fragments of RESP, which get further into the parser than
+/// random bytes do.
 fn resp_like() -> impl Strategy<Value = Vec<u8>> {
     let fragment = prop_oneof![
         Just(b"*1\r\n".to_vec()),
@@ -76,7 +79,7 @@ fn resp_like() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(fragment, 0..12).prop_map(|fragments| fragments.concat())
 }
 
-/// Streams of whole requests within [`SMALL`].
+/// Generates lists of requests that stay within the limits of [`SMALL`]. Each request is a list of arguments.
 fn valid_requests() -> impl Strategy<Value = Vec<Vec<Vec<u8>>>> {
     let argument = prop::collection::vec(any::<u8>(), 0..16);
     prop::collection::vec(prop::collection::vec(argument, 1..6), 0..8)

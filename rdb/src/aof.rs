@@ -8,7 +8,7 @@ const CORRUPT: Error = Error::Malformed("expected a RESP command");
 
 /// Maximum size of a count or length line.
 const LINE_BYTES_MAX: u64 = 64;
-/// Maximum size of an annotation line.
+/// Maximum size of an annotation: a line that starts with `#`, such as a timestamp. Annotations are skipped.
 const ANNOTATION_BYTES_MAX: u64 = 64 << 10;
 /// Maximum preallocation for an argument before its bytes have been read.
 const PREALLOCATION_BYTES_MAX: u64 = 64 << 10;
@@ -23,7 +23,7 @@ pub struct AofReader<R> {
 }
 
 impl<R: BufRead> AofReader<R> {
-    /// Reads commands from `input`. Each may use up to `command_bytes_max` of memory.
+    /// Reads commands from `input`. Each command may use up to `command_bytes_max` of memory.
     pub fn new(input: R, command_bytes_max: u64) -> AofReader<R> {
         AofReader { input, command_bytes_max, is_finished: false }
     }

@@ -1,11 +1,14 @@
-//! Encodes values as RDB. Only the plain encodings are used, which every Redis version reads and converts to
-//! its own compact encodings on load.
+//! Encodes values as RDB. Except for streams, only the plain encodings are used, which store one element
+//! after another. Redis reads them regardless of its version, and converts small collections to its own
+//! compact encodings (such as listpacks) on load.
 
 use crate::{Value, stream};
 
-/// The RDB version written, which is that of Redis 5. Redis rejects only versions newer than its own.
+/// The RDB version number in the files and payloads that this crate writes. It is the version of Redis 5.
+/// Redis rejects only versions newer than its own, so Redis 5 and later accept it.
 pub(crate) const VERSION: u16 = 9;
 
+/// Appends a number in RDB's length encoding, which takes 1, 2, 5 or 9 bytes.
 pub(crate) fn put_length(out: &mut Vec<u8>, length: u64) {
     match (u8::try_from(length), u16::try_from(length), u32::try_from(length)) {
         (Ok(length @ 0..=0x3f), ..) => out.push(length),

@@ -13,7 +13,7 @@ pub enum Error {
     Malformed(&'static str),
     #[error("the data is corrupt: the checksum does not match")]
     Checksum,
-    /// An unknown type code, written by a newer version or another program.
+    /// An unknown type code, written by a newer version of Redis or by another program.
     #[error("unknown RDB type code {0}")]
     UnknownType(u8),
     /// The input is not an RDB file.

@@ -13,6 +13,7 @@ use crate::{Error, Unsupported, Value, payload};
 /// The first RDB version whose files end with a checksum.
 const CHECKSUM_VERSION_MIN: u32 = 5;
 
+// The opcodes, which introduce the items that are not keys.
 const SLOT_INFO: u8 = 244;
 const FUNCTION: u8 = 245;
 const MODULE_AUX: u8 = 247;
@@ -38,7 +39,7 @@ pub enum FileItem {
 pub struct DumpEntry {
     pub db: u64,
     pub key: Vec<u8>,
-    /// The value, or its description if it is unsupported.
+    /// The value, or a description of it if Gyre does not support it.
     pub value: Result<Value, Unsupported>,
     /// A Unix time in milliseconds.
     pub expiry_ms: Option<u64>,
@@ -113,7 +114,7 @@ impl<R: Read> RdbReader<R> {
         if self.version < CHECKSUM_VERSION_MIN {
             return Ok(());
         }
-        // A writer with checksums disabled writes 0.
+        // Redis stores 0 if checksums are disabled (`rdbchecksum no`).
         match u64::from_le_bytes(self.source.array()?) {
             stored if stored != 0 && stored != checksum => Err(Error::Checksum),
             _ => Ok(()),
@@ -161,7 +162,8 @@ impl<W: Write> RdbWriter<W> {
         self.put(&bytes)
     }
 
-    /// Adds a key from its `DUMP` payload, `dump_payload`. Grouping keys by database makes the file smaller.
+    /// Adds a key whose value is given as a `DUMP` payload. The database number is written whenever it
+    /// changes, so adding the keys of a database consecutively makes the file smaller.
     ///
     /// # Errors
     /// [`Error::Checksum`] if the payload is corrupt. Nothing is written in that case.

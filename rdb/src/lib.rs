@@ -1,9 +1,9 @@
 //! A decoder and encoder for RDB, the format of Redis's dump files and `DUMP` payloads.
 //!
-//! The decoder reads the output of Redis 3.2 and later (RDB 6), and of Valkey. Module values and hashes with
-//! per-field expiry cannot be represented as [`Value`]s, and are skipped and [reported](Unsupported). The
-//! encoder's output is readable by Redis 5 and later. Streams need Redis 7.0, the first version whose format
-//! holds all of their metadata.
+//! The decoder reads RDB version 6 and later, which covers the output of Redis 3.2 and later, and of Valkey.
+//! Module values and hashes with per-field expiry cannot be represented as [`Value`]s, and are skipped and
+//! [reported](Unsupported). The encoder's output is readable by Redis 5 and later. Output that contains a
+//! stream needs Redis 7.0, the first version whose format holds all of a stream's metadata.
 //!
 //! No input causes a panic, or makes a value use more memory than the caller allows.
 
@@ -40,8 +40,8 @@ pub enum Value {
 }
 
 impl Value {
-    /// Whether this is an empty collection, which Redis does not allow as a key. Streams are exempt, because
-    /// they may be empty.
+    /// Whether this is an empty collection, which Redis does not allow as a key's value. Returns `false` for
+    /// a stream, because Redis does allow empty streams.
     pub fn is_empty_collection(&self) -> bool {
         match self {
             Value::List(elements) | Value::Set(elements) => elements.is_empty(),

@@ -1,8 +1,10 @@
 //! A decompressor for LZF, with which Redis compresses strings. This crate never compresses.
 //!
-//! A control byte below 32 starts a literal run, and is its length minus one. Any other starts a
-//! back-reference. Its upper three bits are the length minus two, and if they are 7, the next byte is added
-//! to the length. Its lower five bits and one more byte are the distance minus one.
+//! The input is a sequence of items that each start with a control byte. A control byte below 32 is followed
+//! by literal bytes, and its value is their number minus one. Any other control byte starts a back-reference,
+//! which repeats earlier output. The control byte's upper three bits are then the length of the repetition
+//! minus two. If those bits equal 7, the next byte is added to the length. The control byte's lower five bits
+//! and one more byte are the distance from the end of the output, minus one.
 
 use crate::Error;
 
@@ -33,8 +35,8 @@ pub(crate) fn decompress(input: &[u8], length: u64) -> Result<Vec<u8>, Error> {
     if out.len() as u64 == length { Ok(out) } else { Err(CORRUPT) }
 }
 
-/// Copies `count` bytes from `distance` bytes before the end of `out`. The source may overlap the appended
-/// bytes.
+/// Appends to `out` a copy of the `count` bytes that start `distance` bytes before its end. If `count`
+/// exceeds `distance`, the copy continues into the bytes that were just appended.
 fn copy_back_reference(out: &mut Vec<u8>, distance: usize, mut count: usize) -> Result<(), Error> {
     let start = out.len().checked_sub(distance).ok_or(CORRUPT)?;
     while count > 0 {

@@ -5,7 +5,7 @@ use crate::Error;
 
 const CORRUPT: Error = Error::Malformed("invalid listpack, ziplist, zipmap or intset");
 
-/// An element of a packed collection.
+/// An element of a *packed* collection, which is a collection in one of the compact encodings.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum PackedElement<'a> {
     Bytes(&'a [u8]),
@@ -48,7 +48,8 @@ pub(crate) enum Encoding {
     Listpack,
     Ziplist,
     Zipmap,
-    /// An intset, with the width of each integer in bytes.
+    /// An intset, with the width of each integer in bytes. [`PackedReader::new`] ignores the width that it is
+    /// given, and reads the actual width from the intset's header.
     Intset(usize),
 }
 
@@ -69,6 +70,7 @@ impl<'a> PackedReader<'a> {
             Encoding::Listpack => drop(rest.take(6)?),
             // Skip the total size, the tail offset and the element count.
             Encoding::Ziplist => drop(rest.take(10)?),
+            // Skip the element count.
             Encoding::Zipmap => drop(rest.take(1)?),
             Encoding::Intset(width) => {
                 *width = rest.little_endian(4)?;
@@ -101,6 +103,7 @@ impl<'a> Iterator for PackedReader<'a> {
             Encoding::Intset(width) => self.rest.integer(width),
             Encoding::Zipmap => {
                 let length = self.rest.zipmap_length()?;
+                // A zipmap value is followed by unused bytes, whose number is stored before the value.
                 let free = if self.is_value { self.rest.little_endian(1)? } else { 0 };
                 self.is_value = !self.is_value;
                 let element = self.rest.take(length)?;
@@ -111,6 +114,7 @@ impl<'a> Iterator for PackedReader<'a> {
     }
 }
 
+/// The unread bytes of a packed collection. Each method consumes bytes from the front.
 #[derive(Clone, Debug)]
 struct Bytes<'a>(&'a [u8]);
 
@@ -247,7 +251,8 @@ impl ListpackBuilder {
         self.elements.extend_from_slice(head);
         self.elements.extend_from_slice(content);
         let length = head.len() + content.len();
-        // Seven bits per byte, most significant first. The high bit is set in all bytes but the first.
+        // Append the entry's length, for backward traversal. It has seven bits per byte, most significant
+        // first. The high bit is set in all bytes but the first.
         for byte_index in (0..back_length_bytes(length)).rev() {
             let is_first = byte_index + 1 == back_length_bytes(length);
             let bits = u8::try_from(length >> (7 * byte_index) & 0x7f).unwrap_or_default();
@@ -258,7 +263,8 @@ impl ListpackBuilder {
 
     pub(crate) fn finish(self) -> Vec<u8> {
         let bytes = u32::try_from(self.elements.len() + 7).unwrap_or(u32::MAX);
-        // The count saturates, which tells a reader to count the elements by traversal.
+        // A count that does not fit is stored as `u16::MAX`, which tells a reader to count the elements by
+        // traversing the listpack.
         let count = u16::try_from(self.count).unwrap_or(u16::MAX);
         [&bytes.to_le_bytes(), &count.to_le_bytes()[..], &self.elements, b"\xff"].concat()
     }

@@ -30,7 +30,8 @@ pub fn restore(payload: &[u8], bytes_max: u64) -> Result<Value, Error> {
     if content.is_empty() { Ok(value) } else { Err(Error::Malformed("trailing bytes after the value")) }
 }
 
-/// Verifies a payload's checksum. Returns its type byte and value as one slice, and its version.
+/// Verifies a payload's checksum, and splits the payload. Returns one slice with the type byte and the value,
+/// and the RDB version.
 pub(crate) fn split(payload: &[u8]) -> Result<(&[u8], u16), Error> {
     let (checksummed, checksum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
     let (content, version) = checksummed.split_last_chunk().ok_or(Error::Checksum)?;

@@ -11,7 +11,8 @@ pub(crate) static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CR
 
 /// Maximum preallocation for a string before its bytes have been read.
 const PREALLOCATION_BYTES_MAX: u64 = 64 << 10;
-/// The memory charged for each element of a collection, in addition to its bytes.
+/// The memory that each string or collection element counts against a value's memory limit, in addition to
+/// its own bytes.
 const ELEMENT_OVERHEAD_BYTES: u64 = 32;
 
 /// A length, or the code of a special string encoding.
@@ -21,6 +22,7 @@ enum Length {
     Special(u8),
 }
 
+/// A reader of RDB input that keeps a checksum, and limits the memory of each decoded value.
 pub(crate) struct Source<R> {
     input: R,
     /// The running checksum of the input, if enabled.
@@ -56,7 +58,8 @@ impl<R: Read> Source<R> {
         self.remaining_bytes = self.value_bytes_max;
     }
 
-    /// Counts an element of `bytes` against the current value's memory limit.
+    /// Counts an element against the current value's memory limit: its size, `bytes`, plus
+    /// [`ELEMENT_OVERHEAD_BYTES`].
     pub(crate) fn charge(&mut self, bytes: u64) -> Result<(), Error> {
         let left =
             self.remaining_bytes.checked_sub(bytes).and_then(|left| left.checked_sub(ELEMENT_OVERHEAD_BYTES));
@@ -111,7 +114,8 @@ impl<R: Read> Source<R> {
         })
     }
 
-    /// Reads a length, or another number in the length encoding.
+    /// Reads a number in RDB's length encoding. RDB uses that encoding for lengths and for most other
+    /// numbers.
     pub(crate) fn length(&mut self) -> Result<u64, Error> {
         match self.length_or_encoding()? {
             Length::Plain(length) => Ok(length),

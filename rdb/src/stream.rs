@@ -1,13 +1,15 @@
-//! The RDB encoding of streams. Entries are stored in listpacks (Redis's *stream nodes*) of about a hundred
-//! each:
+//! The RDB encoding of streams. The entries are stored in listpacks, which Redis calls *stream nodes*, of
+//! about a hundred entries each. Each listpack is preceded by its *master ID*, the ID of its first entry. The
+//! elements of a listpack are:
 //!
-//! | elements | meaning |
-//! |---|---|
-//! | entry count, deleted count, field count, each field, 0 | the *master entry*: it has the first entry's fields, and its ID is the listpack's key |
-//! | flags, time, sequence, … | an entry: its ID as a delta from the master's, then its values (flag 2: same fields as the master), or a field count and the field-value pairs |
-//! | element count | the number of elements in that entry, for backward traversal |
+//! 1. A header, which Redis calls the *master entry*: the number of entries, the number of deleted entries,
+//!    the number of fields of the first entry, the names of those fields, and 0.
+//! 2. For each entry: its flags, the time and sequence number of its ID as differences from the master ID,
+//!    its content, and the number of listpack elements in the entry, for backward traversal.
 //!
-//! Flag 1 marks a deleted entry.
+//! If an entry has the flag `SAME_FIELDS`, its field names are those in the master entry, and its content is
+//! only the values. Otherwise the content is a field count and the field-value pairs. The flag `DELETED`
+//! marks a deleted entry.
 
 use std::io::Read;
 
@@ -28,15 +30,16 @@ pub(crate) enum Version {
     One,
     /// Adds the total number of entries ever added, and each group's read count.
     Two,
-    /// Adds each consumer's active time.
+    /// Adds the time of each consumer's last successful read (its *active time*).
     Three,
-    /// Adds the idempotency IDs of producers.
+    /// Adds the idempotency IDs with which Redis recognizes an entry that a producer adds twice.
     Four,
-    /// Adds the pending entries that consumers have released.
+    /// Adds the pending entries that consumers have released (given back without acknowledging them).
     Five,
 }
 
-/// A stream. Entry IDs have the time in their upper 64 bits.
+/// A stream. An entry ID is a `u128` with the time in its upper 64 bits and the sequence number in the lower
+/// 64.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamValue {
     /// Sorted by ID.
@@ -85,7 +88,7 @@ pub struct PendingEntry {
     pub consumer: usize,
     /// The time of the last delivery, as a Unix time in milliseconds.
     pub delivered_ms: u64,
-    /// The delivery count.
+    /// How many times the entry has been delivered.
     pub delivery_count: u64,
 }
 
@@ -137,8 +140,9 @@ pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<
 }
 
 impl StreamValue {
-    /// The number of entries up to `id`, in the cases where Redis 7.0 can infer it when loading an older
-    /// stream encoding.
+    /// The number of entries up to and including `id`. Version one of the encoding does not store how many
+    /// entries a group has read, so this infers that number from the group's last ID. Like Redis 7.0, it does
+    /// so only for an empty stream or at either end of a stream, and otherwise returns `None`.
     fn entry_count_up_to(&self, id: u128) -> Option<u64> {
         match self.entries.first() {
             None => Some(0),
@@ -180,7 +184,7 @@ fn read_entries<R: Read>(
         let flags = flags?.integer()?;
         let ms = master_ms.wrapping_add_signed(reader.expect_next()?.integer()?);
         let sequence = master_sequence.wrapping_add_signed(reader.expect_next()?.integer()?);
-        // An entry without fields also uses memory.
+        // Count the entry itself against the memory limit, because it uses memory even if it has no fields.
         source.charge(0)?;
         let mut fields_and_values = Vec::new();
         if flags & SAME_FIELDS != 0 {
@@ -226,8 +230,9 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Consu
         }
     }
     if version >= Version::Five {
-        // Pending entries that a consumer has released have no owner in Redis 8.8. Gyre requires one, so the
-        // first consumer gets them. They count as idle for long enough that others can claim them.
+        // Pending entries that a consumer has released have no owner in Redis 8.8. Gyre requires an owner, so
+        // they are assigned to the first consumer. Their stored delivery time makes them appear idle for long
+        // enough that other consumers can claim them.
         for _ in 0..source.length()? {
             let id = u128::from_be_bytes(source.array()?);
             let found = pending.binary_search_by_key(&id, |pending| pending.id).ok();

@@ -1,5 +1,5 @@
-//! Tests with files from several versions of Redis and Valkey (`testdata/make.py`), both intact and
-//! corrupted, and round-trip tests of values.
+//! Tests that read RDB files, both intact and corrupted, and round-trip tests of values. The files were
+//! written by several versions of Redis and Valkey, using `testdata/make.py`.
 
 use std::collections::BTreeMap;
 
@@ -163,7 +163,7 @@ fn files_round_trip_through_the_writer() {
     }
 }
 
-/// Clears the consumers' active times, which the encoder does not write.
+/// Clears each stream consumer's `active_ms`, which the encoder does not write.
 fn without_active_times(mut item: FileItem) -> FileItem {
     if let FileItem::Entry(DumpEntry { value: Ok(Value::Stream(stream)), .. }) = &mut item {
         let consumers = stream.groups.iter_mut().flat_map(|group| &mut group.consumers);
@@ -200,14 +200,15 @@ fn corrupt_files_are_rejected() {
 
 #[test]
 fn unsupported_values_are_reported_and_skipped() {
-    // The ID of "ReJSON-RL", version 3.
+    // Build a file that starts with a module value. `id` is the module ID for the name "ReJSON-RL" and
+    // version 3.
     let letters = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let position = |letter: &u8| letters.iter().position(|candidate| candidate == letter).unwrap() as u64;
     let id = b"ReJSON-RL".iter().fold(0, |id, letter| id << 6 | position(letter)) << 10 | 3;
     let mut file = b"REDIS0012\x07\x01a\x81".to_vec();
     file.extend_from_slice(&id.to_be_bytes());
     file.extend_from_slice(b"\x05\x03{}!\x02\x05\x04\0\0\0\0\0\0\0\0\x00");
-    // A hash with a field that expires, and one without.
+    // Append a hash with a field that expires, and a hash without such a field.
     file.extend_from_slice(
         b"\x18\x01b\0\0\0\0\0\0\0\0\x01\x07\x01f\x01v\x18\x01c\0\0\0\0\0\0\0\0\x01\x00\x01f\x01v",
     );
@@ -224,8 +225,8 @@ fn unsupported_values_are_reported_and_skipped() {
 
 #[test]
 fn no_value_takes_more_memory_than_allowed() {
-    // A 200 MiB string in 16 bytes of input, a list that announces four billion elements, and a list of many
-    // small elements.
+    // The inputs are a compressed string and a plain string that each announce a length of 200 MiB, and a
+    // list of 65,536 empty elements.
     let mut many = vec![1, 0x80, 0, 1, 0, 0];
     many.extend([0; 1 << 16]);
     for content in
@@ -238,13 +239,14 @@ fn no_value_takes_more_memory_than_allowed() {
             restore(&payload, VALUE_BYTES_MAX)
         );
     }
+    // A list that announces `u64::MAX` elements, but has none.
     assert!(matches!(
         restore(&with_footer(b"\x01\x81\xff\xff\xff\xff\xff\xff\xff\xff"), VALUE_BYTES_MAX),
         Err(Error::Truncated)
     ));
 }
 
-/// `content` with a version and a checksum.
+/// Turns `content` into a `DUMP` payload by appending an RDB version and a checksum.
 fn with_footer(content: &[u8]) -> Vec<u8> {
     let mut payload = [content, &11u16.to_le_bytes()].concat();
     let checksum = source::CHECKSUM.checksum(&payload);
@@ -345,8 +347,8 @@ proptest! {
         if let Ok(file) = RdbReader::open(&bytes[..], VALUE_BYTES_MAX) {
             file.for_each(drop);
         }
-        // A few keys hold most of a file's bytes, and the first error ends the file, so also corrupt each
-        // value separately.
+        // The changes above rarely affect the decoding of small values, because a few large keys hold most of
+        // a file's bytes, and reading stops at the first error. So also corrupt each value separately.
         for item in RdbReader::open(FILES[file].1, VALUE_BYTES_MAX).unwrap() {
             let FileItem::Entry(DumpEntry { value: Ok(value), .. }) = item.unwrap() else { continue };
             let mut content = dump(&value);

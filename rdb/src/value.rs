@@ -9,14 +9,16 @@ use crate::{Error, Unsupported, Value};
 
 const CORRUPT: Error = Error::Malformed("invalid quicklist node");
 
-/// The server that wrote the input. Redis and Valkey use the same type codes for different newer types.
+/// The server that wrote the input. The same type code can mean different types in Redis and Valkey, because
+/// each has added types since the fork.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
     Redis,
     Valkey,
 }
 
-/// Decodes a value of type `code`. The inner error describes a value that was skipped as unsupported.
+/// Decodes a value whose RDB type code is `code`. `Ok(Err(_))` describes a value that Gyre does not support.
+/// That value has been skipped, so the caller can continue reading.
 pub(crate) fn read<R: Read>(
     source: &mut Source<R>,
     code: u8,
@@ -100,7 +102,7 @@ fn flatten(parts: Vec<Vec<Vec<u8>>>) -> Vec<Vec<u8>> {
     parts.into_iter().flatten().collect()
 }
 
-/// Reads a packed collection as pairs, converting the second element of each with `convert`.
+/// Reads a packed collection as pairs, converting the second element of each pair with `convert`.
 fn pairs<R: Read, T>(
     source: &mut Source<R>,
     encoding: Encoding,

@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""Generates an RDB file with keys of every type: make.py REDIS_SERVER FILE. `rdb/src/tests.rs` checks its contents."""
+"""Generates an RDB file with keys of every type. `rdb/src/tests.rs` checks the file's contents.
+
+Usage: make.py REDIS_SERVER FILE, where REDIS_SERVER is the path of a Redis or Valkey server binary.
+"""
 
 import pathlib
 import socket
@@ -14,7 +17,8 @@ LIBRARY = "#!lua name=library\nredis.register_function('answer', function() retu
 
 
 def fill(client):
-    """Writes the test keys. Hashes and sorted sets with more than eight elements use the non-compact encodings."""
+    """Writes the test keys."""
+    # Lower the limit of the compact encodings, so that "hash:long" and "zset:long" use the plain ones.
     for kind in ("hash", "zset"):
         client.config_set(f"{kind}-max-ziplist-entries", 8)
     client.set("string", "text")
@@ -50,9 +54,9 @@ def fill(client):
 
 def main():
     server, file = sys.argv[1:]
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        port = listener.getsockname()[1]
     with tempfile.TemporaryDirectory() as directory:
         flags = ["--port", str(port), "--bind", "127.0.0.1", "--dir", directory, "--save", "", "--dbfilename", "dump.rdb"]
         process = subprocess.Popen([server, *flags], stdout=subprocess.DEVNULL)

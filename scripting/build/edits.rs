@@ -1,10 +1,14 @@
 //! Gyre's changes to Lua 5.1.5. The macros that they use are defined in `native/gyre.h`.
+//!
+//! Most of the edits enforce time limits. `gyre_charge` counts units of work, of a few nanoseconds each, and
+//! pauses the script when its time slice is used up. `gyre_check` does the same, and also raises an error if
+//! the script was *stopped*, that is, if it was killed or has run out of memory.
 
 /// Replaces text in one source file. The build fails unless `find` occurs exactly `matches` times.
 pub(crate) struct Edit {
     pub(crate) file: &'static str,
     pub(crate) find: &'static str,
-    /// `$0` expands to `find`.
+    /// The new text, in which `$0` stands for the text of `find`.
     pub(crate) replacement: &'static str,
     pub(crate) matches: usize,
 }
@@ -25,29 +29,31 @@ pub(crate) const EDITS: &[Edit] = &[
 
     // ---- Memory safety
 
-    // CVE-2025-46817: the number of results overflows an int.
+    // CVE-2025-46817: the number of results of `unpack` overflows an `int`.
     edit("lbaselib.c", "i = luaL_optint(L, 2, 1);\n  e = luaL_opt(L, luaL_checkint, 3, luaL_getn(L, 1));",
         "gyre_unpack_range(L, &i, &e);"),
-    // CVE-2025-49844: the collector can free the chunk name while the parser uses it.
+    // CVE-2025-49844: the garbage collector can free the name of the code being compiled (the chunk name)
+    // while the parser uses it. Keeping the name on the stack prevents that.
     edit("lparser.c", "luaX_setinput(L, &lexstate, z, luaS_new(L, name));",
         "setsvalue2s(L, L->top, luaS_new(L, name)); incr_top(L);
          luaX_setinput(L, &lexstate, z, rawtsvalue(L->top - 1));"),
     edit("lparser.c", "return funcstate.f;", "L->top--; $0"),
-    // A stack index of -10000 or less refers to the registry or an upvalue, and mlua reads arguments and
-    // results by negative index. So C functions take and return at most GYRE_VALUES_MAX values, and mlua has
-    // extra slots above that.
+    // A stack index of -10000 or less refers to the registry or an upvalue, not to the stack. mlua reads
+    // arguments and results by negative index, so it would reach those indexes in a call with that many
+    // values. C functions may therefore take and return at most `GYRE_VALUES_MAX` values. The stack limit is
+    // 500 slots higher, which leaves room for mlua's own temporary values.
     edit("luaconf.h", "#define LUAI_MAXCSTACK\t8000", "#define LUAI_MAXCSTACK (GYRE_VALUES_MAX + 500)"),
     edit("ldo.c", "n = (*curr_func(L)->c.f)(L);",
         r#"if (L->top - L->base > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many arguments)");
            $0
            if (n > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many results)");"#),
-    // pcall and xpcall push their status beyond the end of their frame when the function has returned many
-    // values.
+    // Without this check, `pcall` and `xpcall` push their status beyond the end of their stack frame when the
+    // called function has returned many values.
     edit("lbaselib.c", "lua_pushboolean(L, (status == 0));", r#"luaL_checkstack(L, 1, "too many results"); $0"#).times(2),
-    // Bytecode is not verified, so it is never loaded.
+    // Never load bytecode: Lua does not verify it reliably, so crafted bytecode can escape the sandbox.
     edit("ldo.c", "((c == LUA_SIGNATURE[0]) ? luaU_undump : luaY_parser)", "luaY_parser"),
-    // lua_resume creates these strings outside of a protected call, where a failed allocation ends the
-    // process.
+    // `lua_resume` creates these strings outside of a protected call, where a failed allocation ends the
+    // process. Creating them at startup, and never collecting them, avoids that allocation.
     edit("lstate.c", "luaS_fix(luaS_newliteral(L, MEMERRMSG));",
         r#"$0 luaS_fix(luaS_newliteral(L, "error in error handling"));
            luaS_fix(luaS_newliteral(L, "C stack overflow"));
@@ -63,13 +69,13 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("lapi.c", "hvalue(obj)->metatable = mt;", "gyre_check_writable(L, hvalue(obj)); $0"),
     edit("lbaselib.c", r#"{"assert", luaB_assert},"#, r#"$0 {"freeze", gyre_freeze}, {"overwrite", gyre_overwrite},"#),
 
-    // ---- Errors of functions written in Rust
+    // ---- Errors raised by functions that are written in Rust
 
     edit("ldo.c", "if (n < 0)  /* yielding? */",
         "if (n == 2 && gyre_is_raise_marker(L->top - 1)) { L->top--; luaG_errormsg(L); }
          gyre_charge(n > 0 ? n : 0);\n$0"),
-    // mlua copies the names of the functions on the stack into its errors, which are outside of the Lua heap.
-    // So the length of those names is limited.
+    // mlua copies the names of the functions on the stack into its errors. Those copies are outside of the
+    // Lua heap, where the memory limit does not apply, so a very long name is replaced with "?".
     edit("ldebug.c", "ar->namewhat = (ci) ? getfuncname(L, ci, &ar->name) : NULL;",
         r#"$0 if (ar->namewhat && strnlen(ar->name, GYRE_NAME_BYTES_MAX + 1) > GYRE_NAME_BYTES_MAX) ar->name = "?";"#),
 
@@ -81,8 +87,9 @@ pub(crate) const EDITS: &[Edit] = &[
          $0
          if (block == NULL && nsize > osize && gyre_grow_heap(nsize - osize))
            block = (*g->frealloc)(g->ud, old, osize, nsize);"),
-    // A garbage collector step does a fixed amount of work, so large strings become garbage much faster than
-    // they are collected.
+    // A garbage collector step does a fixed amount of work, so a script can turn large strings into garbage
+    // much faster than they are collected, and reach its memory limit with garbage alone. This edit makes the
+    // step after a large allocation do proportionally more work.
     edit("lgc.c", "g->gcdept += g->totalbytes - g->GCthreshold;",
         "$0 if (g->totalbytes > g->GCthreshold + GYRE_LARGE_DEBT_BYTES) lim += 2 * (g->totalbytes - g->GCthreshold);"),
 
@@ -92,11 +99,13 @@ pub(crate) const EDITS: &[Edit] = &[
         "$0 if (gyre_unlikely(--gyre_counters.instructions < 0)) { L->savedpc = pc; gyre_tick(L); }"),
     edit("lvm.c", "if (ttisstring(obj) && luaO_str2d(", "if (ttisstring(obj)) gyre_charge(10 + tsvalue(obj)->len);\n$0"),
     edit("lvm.c", "lua_number2str(s, n);", "gyre_charge(50); $0"),
-    // strcoll in the C locale orders as memcmp does, but Lua calls it once for each zero byte.
+    // Lua compares strings with one `strcoll` call for each NUL byte, which is slow if there are many.
+    // `gyre_compare` uses a single `memcmp`, which gives the same order as `strcoll` in the C locale.
     edit("lvm.c", "size_t lr = rs->tsv.len;", "$0 return gyre_compare(l, ll, r, lr);"),
     edit("lvm.c", "if (b != 0) L->top = ra+b-1;", "$0 else gyre_charge(L->top - ra);"),
     edit("lvm.c", "Protect(luaD_checkstack(L, n));", "gyre_charge(n); $0"),
-    // Finalizers, which run without `allowhook`, free Rust memory and must run even in a stopped script.
+    // Check before each call of a C function, unless it is a finalizer (Lua clears `allowhook` while a
+    // finalizer runs). Finalizers free Rust memory, so they must run even in a stopped script.
     edit("ldo.c", "n = (*curr_func(L)->c.f)(L);", "if (L->allowhook) gyre_check(L, 20 + (L->top - L->base)); $0"),
     edit("lfunc.c", "pp = &p->next;", "gyre_charge(1); $0"),
     edit("ldebug.c", "for (pc = 0; pc < lastpc; pc++) {", "$0 gyre_charge(2);"),
@@ -115,8 +124,9 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("ltable.c", "i < sizenode(t); i++) {", "$0 gyre_charge(1);"),
     edit("ltable.c", "while (!ttisnil(luaH_getnum(t, i))) i++;", "while (!ttisnil(luaH_getnum(t, i))) { gyre_charge(2); i++; }"),
     edit("ltable.c", "Node *nold = t->node;", "$0 gyre_charge(oldasize / 2);"),
-    // Rehashing colliding keys takes quadratic time, so a stopped script abandons it and loses the table's
-    // entries.
+    // Rehashing a table with colliding keys takes quadratic time, so the rehash is abandoned if the script
+    // was stopped. The table then loses entries, which is harmless, because only the script's own tables are
+    // this large.
     edit("ltable.c", "Node *old = nold+i;",
         "$0 gyre_charge(10);
          if (oldhsize > GYRE_HOST_TABLE_BITS_MAX && gyre_must_stop()) {
@@ -141,10 +151,11 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("lcode.c", "int offset = GETARG_sBx(fs->f->code[pc]);", "gyre_charge(1); $0"),
     edit("lparser.c", "for (i=fs->nactvar-1; i >= 0; i--) {", "gyre_charge(1 + fs->nactvar); $0"),
 
-    // ---- Time limits: the libraries. Pattern matching and string.rep are replaced in Rust.
+    // ---- Time limits: the libraries. Pattern matching and `string.rep` are replaced in Rust.
 
     edit("lauxlib.c", "LUALIB_API char *luaL_prepbuffer (luaL_Buffer *B) {", "$0 gyre_check(B->L, LUAL_BUFFERSIZE);"),
-    // Each of thousands of arguments can be a long string of digits.
+    // Check before each conversion of an argument to a number, because a call can have thousands of
+    // arguments, and each can be a long string of digits that is slow to parse.
     edit("lauxlib.c", "lua_Number d = lua_tonumber(L, narg);", "gyre_check(L, 1); $0"),
     edit("lauxlib.c", "lua_Integer d = lua_tointeger(L, narg);", "gyre_check(L, 1); $0"),
     edit("lbaselib.c", "n = strtoul(s1, &s2, base);", "gyre_check(L, lua_objlen(L, 1)); $0"),

@@ -1,5 +1,5 @@
 //! Compiles Lua 5.1.5: copies the sources of the `lua-src` crate to `OUT_DIR`, applies [`edits::EDITS`], and
-//! adds `native/`. See docs/decisions/lua-sandbox.md.
+//! compiles the result together with Gyre's C code in `native/`. See docs/decisions/lua-sandbox.md.
 
 mod edits;
 
@@ -11,7 +11,8 @@ use std::{env, fs};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// The argument with which this program runs itself to compile the unpatched sources.
+/// The argument with which this program runs itself as a child process, which compiles the unpatched sources
+/// only to reveal their location (see [`find_sources`]).
 const PROBE: &str = "probe";
 
 fn main() -> Result<()> {
@@ -29,9 +30,10 @@ fn main() -> Result<()> {
     compile(&patched, &files)
 }
 
-/// The directory of Lua's sources. `lua-src` has no API for it, and it differs between a registry and `cargo
-/// vendor`. So a child process lets `lua-src` compile them with `-MMD`, which makes the compiler write each
-/// source's path to a file.
+/// Finds the directory of Lua's sources. `lua-src` has no API that returns it, and the path depends on
+/// whether the crate comes from a registry or from `cargo vendor`. So a child process has `lua-src` compile
+/// the sources into the directory `probe` with `-MMD`. That flag makes the compiler write the path of each
+/// source to a dependency file.
 fn find_sources(probe: &Path) -> Result<PathBuf> {
     if probe.exists() {
         fs::remove_dir_all(probe)?;
@@ -91,8 +93,8 @@ fn compile(patched: &Path, files: &[PathBuf]) -> Result<()> {
             build.compiler("clang").flag("-fsanitize-coverage=inline-8bit-counters,pc-table");
         }
     }
-    // mlua comes after this crate on the linker's command line, so without this the linker would drop the
-    // objects that it needs.
+    // mlua comes after this crate on the linker's command line. Without `+whole-archive`, the linker would
+    // drop the Lua object files that only mlua needs.
     build.link_lib_modifier("+whole-archive").try_compile("gyre_lua")?;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Measures the overhead of running scripts, excluding the commands that they call. Run it with `cargo run
-//! --release -p gyre-scripting --example timing`.
+//! Measures the overhead of running scripts, excluding the commands that they call. Run this example with
+//! `cargo run --release -p gyre-scripting --example timing`.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "example code may panic and print")]
 
 use std::time::Instant;
@@ -50,5 +50,6 @@ fn main() {
     for _ in 0..100 {
         running.resume(ScriptInput::Continue);
     }
+    // The factor converts the seconds of all 100 time slices to microseconds per time slice.
     println!("{:>8.1} us  between pauses of an endless loop", started.elapsed().as_secs_f64() * 1e4);
 }

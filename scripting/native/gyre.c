@@ -14,7 +14,10 @@
 #include "lstate.h"
 #include "ltable.h"
 
-/* Strings up to this length hash as in Redis, so that `pairs` visits such keys in the same order. */
+/*
+ * Strings up to this length have the same hash as in Redis, so that `pairs` visits table keys of that length
+ * in the same order as in Redis.
+ */
 #define BYTEWISE_HASH_BYTES_MAX 64
 /* Maximum total number of arguments and results of `unpack`, as in Redis. */
 #define UNPACK_VALUES_MAX 8000
@@ -25,6 +28,10 @@ gyre_Counters *gyre_thread_counters(void) {
   return &gyre_counters;
 }
 
+/*
+ * Pauses the script, so that other requests can run. If no interpreter is running, there is nothing to pause,
+ * so this only sets the counters to their maximum.
+ */
 void gyre_pause(void) {
   if (gyre_counters.meter)
     gyre_counters.pause(gyre_counters.meter);
@@ -32,7 +39,11 @@ void gyre_pause(void) {
     gyre_counters.instructions = gyre_counters.work = PTRDIFF_MAX;
 }
 
-/* Runs when the instruction counter has expired. In a stopped script it stays expired, so pcall cannot escape. */
+/*
+ * Runs when the instruction counter has dropped below zero. In a stopped script the counter is not reset, so
+ * every further instruction raises the error again, and the script cannot continue by catching it with
+ * `pcall`.
+ */
 void gyre_tick(lua_State *L) {
   if (!gyre_counters.is_stopped)
     gyre_pause();
@@ -40,12 +51,18 @@ void gyre_tick(lua_State *L) {
     gyre_stop(L);
 }
 
-/* Stops the script with a memory error, which allocates nothing and calls no error handler. Rust sets the message. */
+/*
+ * Aborts the script by raising a Lua memory error, because that kind of error allocates nothing and calls no
+ * error handler. The Rust code later replaces the error's message with the reason why the script was stopped.
+ */
 void gyre_stop(lua_State *L) {
   luaD_throw(L, LUA_ERRMEM);
 }
 
-/* Requests a higher heap limit after an allocation of `bytes` has failed. Returns whether to retry it. */
+/*
+ * Requests a higher heap limit after an allocation of `bytes` has failed. Returns whether the limit was
+ * raised, in which case the caller retries the allocation.
+ */
 int gyre_grow_heap(size_t bytes) {
   return gyre_counters.meter && gyre_counters.grow_heap(gyre_counters.meter, bytes);
 }
@@ -75,7 +92,10 @@ size_t gyre_hash_tail(const char *text, size_t length, unsigned int *hash) {
   return length;
 }
 
-/* Reads the range of `unpack`, and checks it before it is converted to int. The comparisons also reject NaN. */
+/*
+ * Reads the first and last index from the arguments of `unpack`, and checks them before converting them to
+ * `int`. The comparisons also reject NaN.
+ */
 void gyre_unpack_range(lua_State *L, int *first, int *last) {
   lua_Number from = luaL_optnumber(L, 2, 1);
   lua_Number to = luaL_opt(L, luaL_checknumber, 3, (lua_Number)lua_objlen(L, 1));
@@ -94,7 +114,10 @@ int gyre_freeze(lua_State *L) {
   return 1;
 }
 
-/* overwrite(table, key, value): rawset that ignores `freeze`. Scripts cannot reach this function. */
+/*
+ * overwrite(table, key, value): like `rawset`, but also writes to a table that `freeze` has made read-only.
+ * Scripts cannot reach this function.
+ */
 int gyre_overwrite(lua_State *L) {
   Table *table;
   luaL_checktype(L, 1, LUA_TTABLE);

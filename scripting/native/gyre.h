@@ -14,21 +14,29 @@
 #define GYRE_VALUES_MAX 8500
 /* A function name longer than this appears as "?" in error messages. A longer __mode string is ignored. */
 #define GYRE_NAME_BYTES_MAX 256
-/* Above this allocation debt, the garbage collector pays off all of it in one step. */
+/*
+ * If the heap exceeds the garbage collector's threshold by more than this (Lua calls the excess *debt*), the
+ * next collection step does extra work in proportion to the whole excess.
+ */
 #define GYRE_LARGE_DEBT_BYTES 65536
-/* Only a script's own tables exceed 2^12 hash slots. The registry and the cache of compiled scripts never do. */
+/*
+ * The tables that outlive a script, such as Lua's registry and the cache of compiled scripts, have at most
+ * 2^12 hash slots. A larger table therefore belongs to the script, and may lose entries when the script is
+ * stopped.
+ */
 #define GYRE_HOST_TABLE_BITS_MAX 12
 
 /*
- * The state of the interpreter that currently runs on this thread. It is thread-local because table lookups have no
- * lua_State. Must match `Counters` in src/meter.rs.
+ * The state of the interpreter that currently runs on this thread. It is thread-local because some of the
+ * patched functions, such as Lua's table lookups, have no `lua_State` parameter. Must match `Counters` in
+ * src/meter.rs.
  */
 typedef struct gyre_Counters {
   ptrdiff_t instructions; /* VM instructions left until the next pause */
   ptrdiff_t work;         /* work units (a few nanoseconds each) left until the next pause */
-  _Bool is_stopped;
+  _Bool is_stopped;       /* whether the script must end: it was killed, or has run out of memory */
   _Bool is_protected;     /* whether mlua can handle a memory error from the current API call */
-  const void *meter;      /* NULL while no interpreter runs */
+  const void *meter;      /* the Rust `Meter` that enforces the limits; NULL while no interpreter runs */
   void (*pause)(const void *meter);
   _Bool (*grow_heap)(const void *meter, size_t bytes);
 } gyre_Counters;
@@ -37,18 +45,27 @@ extern __thread gyre_Counters gyre_counters __attribute__((tls_model("initial-ex
 
 #define gyre_unlikely(condition) __builtin_expect(!!(condition), 0)
 
-/* Counts work, and pauses when the budget is used up. A pause only switches stacks, so this is safe at any point. */
+/*
+ * Counts `units` of work, and pauses the script when its time slice is used up. A pause only switches stacks
+ * and leaves the Lua state untouched, so this macro is safe at any point.
+ */
 #define gyre_charge(units) (gyre_unlikely((gyre_counters.work -= (ptrdiff_t)(units)) < 0) ? gyre_pause() : (void)0)
 
 #define gyre_must_stop() gyre_unlikely(gyre_counters.is_stopped && gyre_counters.is_protected)
 
-/* Counts work, and raises an error if the script was stopped. Safe wherever an allocation may fail. */
+/*
+ * Like `gyre_charge`, but also raises an error if the script was stopped. Use it only where Lua can handle a
+ * failed allocation, because the error is a memory error.
+ */
 #define gyre_check(L, units) (gyre_charge(units), gyre_must_stop() ? gyre_stop(L) : (void)0)
 
 #define gyre_check_writable(L, table) \
   (gyre_unlikely((table)->is_frozen) ? luaG_runerror(L, "Attempt to modify a readonly table") : (void)0)
 
-/* A Rust function raises an error by returning the error and this marker: `RAISE_MARKER` in src/native.rs. */
+/*
+ * A Rust function raises an error by returning two values: the error and a marker (`RAISE_MARKER` in
+ * src/native.rs). This macro recognizes the marker.
+ */
 #define gyre_is_raise_marker(value) (ttislightuserdata(value) && pvalue(value) == (void *)1)
 
 void gyre_pause(void) __attribute__((cold));

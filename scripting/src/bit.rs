@@ -23,8 +23,8 @@ pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
     Ok(table)
 }
 
-/// The lowest 32 bits of an argument, rounded to an integer. Adding 2^52 + 2^51 moves those bits to the low
-/// end of the mantissa.
+/// Rounds the argument at `position` to an integer, and returns the lowest 32 bits of that integer. Adding
+/// 2^52 + 2^51 moves those bits to the low end of the mantissa.
 fn bits(args: &Arguments<'_>, position: usize) -> Result<u32, NativeError> {
     const ROUNDING_BIAS: f64 = 6_755_399_441_055_744.0;
     let bits = (args.number(position)? + ROUNDING_BIAS).to_bits();

@@ -6,13 +6,14 @@ use std::collections::HashMap;
 
 use crate::source::Sha;
 
-/// Maximum number of cached scripts, and the maximum total size of their sources. Compiled code takes up to
-/// ten times as much.
+/// Maximum number of cached scripts.
 const CHUNKS_MAX: usize = 1000;
+/// Maximum total size of the sources of the cached scripts. Their compiled code takes up to ten times as much
+/// memory as the sources.
 const SOURCE_BYTES_MAX: usize = 4 << 20;
 
-/// The SHA-1 of the source, and whether it was compiled as a library. The same source gives a different chunk
-/// when compiled as a script.
+/// The SHA-1 of the source, and whether it was compiled as a library. The same source compiles to different
+/// chunks as a library and as a script.
 pub(crate) type ChunkKey = (Sha, bool);
 
 /// Maps scripts to the indexes of their compiled functions in a Lua table. Evicts the least recently used

@@ -20,21 +20,22 @@ use crate::shebang::{self, ScriptFlags};
 use crate::source::{ScriptSource, TEXT_BYTES_MAX};
 use crate::to_lua::VALUE_BYTES;
 
-/// Maximum heap size of an idle interpreter. If a script leaves a larger heap, its garbage is collected.
+/// Maximum heap size of an idle interpreter. If a script leaves a larger heap, a full garbage collection
+/// runs.
 const IDLE_BYTES_MAX: usize = 4 << 20;
-/// An interpreter whose heap exceeds this after that collection is discarded, together with its compiled
-/// scripts.
+/// If the heap still exceeds this size after a collection that [`IDLE_BYTES_MAX`] triggered, the interpreter
+/// is discarded, together with its compiled scripts.
 const RETAINED_BYTES_MAX: usize = 3 << 20;
 /// The memory that is reserved for a script before it starts, in addition to the current heap size.
 const INITIAL_BYTES: usize = 128 << 10;
 /// Maximum total size of the names and descriptions of a library's functions, which the server stores.
 const FUNCTIONS_BYTES_MAX: usize = 4 << 20;
 
-/// The chunk names that appear in error messages.
+/// The names under which code appears in error messages. Lua calls a unit of compiled code a *chunk*.
 pub(crate) const SCRIPT_CHUNK_NAME: &str = "@user_script";
 pub(crate) const FUNCTION_CHUNK_NAME: &str = "@user_function";
 
-/// A message from the caller to the fiber.
+/// A message to the fiber from the caller, which is the `Interpreter` that resumes it.
 pub(crate) enum FiberInput {
     Call(Box<ScriptCall>),
     Continue,
@@ -74,8 +75,8 @@ impl FiberResult {
     }
 }
 
-/// The fiber's entry point. Runs scripts until it is shut down. A panic is caught here, and ends the
-/// interpreter.
+/// The fiber's entry point. Runs scripts until the interpreter is shut down. A panic is caught here, and ends
+/// the interpreter.
 pub(crate) fn fiber_main(
     yielder: &Yielder<FiberInput, FiberOutput>,
     version: &str,
@@ -185,14 +186,16 @@ impl<'a> Sandbox<'a> {
                 format!("ERR Error running script {}, {}", name(), error_message(&error))
             }
         });
-        // Collect garbage while the meter still runs, so that freeing a large heap can pause, and the heap
-        // stays reserved until it is freed.
+        // Collect garbage before `Meter::end` lifts the script's time and memory limits. That way the
+        // collection of a large heap pauses to let other requests run, and the heap counts against the memory
+        // budget until it has been freed.
         let is_reusable = self.shrink_heap() && !self.run.meter.is_out_of_memory();
         let result = self.run.meter.end().map_or(result, Err);
         FiberResult { result, functions, logs: self.run.take_logs(), is_reusable }
     }
 
-    /// Compiles and runs `call`. The result's memory is charged to `reservation`.
+    /// Compiles and runs `call`. The result's memory is charged to `reservation`. If `call` loads a library,
+    /// the functions that the library registers are stored in `functions`.
     fn execute(
         &self,
         call: &ScriptCall,
@@ -201,8 +204,8 @@ impl<'a> Sandbox<'a> {
     ) -> Result<Reply, ExecutionError> {
         let meter = self.run.meter;
         if meter.try_reserve_heap(INITIAL_BYTES).is_err() {
-            // The budget is exhausted. Free the memory of earlier scripts, so that a small script can run
-            // without using the budget.
+            // The node's memory budget is exhausted. Free the memory of earlier scripts, so that a small
+            // script fits in the first 512 KiB of the heap, which do not count against the budget.
             self.chunks.clear();
             self.compiled.clear()?;
             self.collect_garbage()?;
@@ -282,7 +285,8 @@ impl<'a> Sandbox<'a> {
     }
 
     /// Formats the error reply for an error that the script raised. `raised` is the value that the sandbox's
-    /// error handler returned.
+    /// error handler returned. `name` is the script's SHA-1 or the function's name, and is empty while a
+    /// library is being loaded.
     fn format_raised_error(raised: &Value, name: &str) -> String {
         let Value::Table(raised) = raised else {
             let text = message_of(raised).unwrap_or_else(|| "execution failure".to_string());
@@ -307,8 +311,8 @@ impl<'a> Sandbox<'a> {
             || self.collect_garbage().is_ok() && self.lua.used_memory() <= RETAINED_BYTES_MAX
     }
 
-    /// Collects garbage until the heap stops shrinking: each cycle only halves Lua's string table and scratch
-    /// buffer.
+    /// Collects garbage until the heap stops shrinking noticeably. One cycle is not enough, because each
+    /// cycle only halves Lua's string table and scratch buffer.
     fn collect_garbage(&self) -> mlua::Result<()> {
         self.reset.call::<()>(())?;
         loop {
@@ -329,7 +333,8 @@ pub(crate) fn compile(lua: &Lua, name: &'static str, code: &[u8]) -> Result<LuaF
     if code.first() == Some(&0x1b) {
         return Err("attempt to load a binary chunk".to_string());
     }
-    // The patched lexer charges no work for whitespace and comments, so charge for them here.
+    // Gyre's patched Lua lexer does not count the time that it spends on whitespace and comments. So count
+    // work for the whole source here, which pauses the script if its time slice is used up.
     Work::new().charge(code.len());
     lua.load(code)
         .set_name(name)

@@ -9,8 +9,8 @@ use crate::native::{MESSAGE_BYTES_MAX, NativeError, lossy_string};
 use crate::number;
 use crate::to_lua::FieldNames;
 
-/// Maximum nesting depth of a reply. Redis is limited by Lua's stack instead, and returns the same error at
-/// its limit.
+/// Maximum nesting depth of a reply. Redis has no fixed limit, but fails when Lua's stack is full. Gyre
+/// returns the same error message as Redis does then.
 const DEPTH_MAX: usize = 1000;
 /// Maximum total number of items in a reply. A small table can expand to a huge reply by referencing itself
 /// or another table many times.
@@ -116,12 +116,14 @@ impl ReplyBuilder<'_> {
         }
     }
 
+    /// Converts `bytes` to the text of an error reply, and reserves its memory.
     fn message(&mut self, bytes: &[u8]) -> Result<String, NativeError> {
         let text = lossy_string(bytes);
         self.reservation.grow(text.capacity())?;
         Ok(text)
     }
 
+    /// Converts `bytes` to text with spaces in place of line breaks, and reserves its memory.
     fn one_line(&mut self, bytes: &[u8]) -> Result<String, NativeError> {
         if bytes.len() > MESSAGE_BYTES_MAX {
             return Err(NativeError::new(format!(

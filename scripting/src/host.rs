@@ -1,5 +1,5 @@
-//! The host interface of the Lua sandbox: the libraries implemented in Rust, and helpers that scripts cannot
-//! access.
+//! The host interface of the Lua sandbox: the Rust functions that the sandbox's Lua code uses. Some are
+//! libraries that the sandbox exposes to scripts, and the others are helpers that scripts cannot access.
 
 use std::rc::Rc;
 
@@ -61,7 +61,8 @@ fn repeat(args: &Arguments<'_>) -> Result<LuaString, NativeError> {
     let length = text.len().saturating_mul(count);
     let mut buffer = Buffer::default();
     let bytes = buffer.reserve(length)?;
-    // A short string is copied in blocks of many repetitions.
+    // For speed, a short string is first repeated into a block of up to `SLICE_BYTES`, and the result is
+    // built from copies of that block.
     let block = text.repeat(count.min(SLICE_BYTES.checked_div(text.len()).unwrap_or(0)));
     let block = if block.is_empty() { &*text } else { &block };
     while bytes.len() < length {

@@ -12,8 +12,8 @@ use gyre_protocol::{MemoryBudget, Reply};
 use crate::fiber::{self, FiberInput, FiberOutput, FiberResult};
 use crate::source::ScriptSource;
 
-/// Stack size of an interpreter. Lua nests at most 200 C calls, and the one with the largest frame
-/// (`string.gsub`) takes 9 KiB. Only the pages that are touched use memory.
+/// Stack size of an interpreter. Lua nests at most 200 C calls, and the largest stack frame of such a call
+/// (that of `string.gsub`) takes 9 KiB. Only the pages that are touched use memory.
 const STACK_BYTES: usize = 8 << 20;
 
 /// One invocation of a script.
@@ -32,7 +32,7 @@ pub struct ScriptCall {
 }
 
 impl ScriptCall {
-    /// A call of `code` without keys and arguments.
+    /// A call of `code` with no keys and no arguments.
     pub fn new(code: ScriptCode) -> Self {
         Self { code, keys: Vec::new(), arguments: Vec::new(), now_ms: 0, seed: 0 }
     }
@@ -43,10 +43,10 @@ impl ScriptCall {
 pub enum ScriptCode {
     /// A script.
     Script(ScriptSource),
-    /// A script that is only compiled: the result is `OK`.
+    /// A script that is compiled but not run. If it compiles, the result is `OK`.
     CompileOnly(ScriptSource),
-    /// A function library (`FUNCTION LOAD`), which is loaded to list [its
-    /// functions](ScriptOutput::functions).
+    /// A function library (`FUNCTION LOAD`), whose code is run to find out which functions it registers. They
+    /// are returned in [`ScriptOutput::functions`].
     Library(ScriptSource),
     /// A function of a library. The library's code runs again before each call, so no variable keeps its
     /// value between calls.
@@ -90,8 +90,8 @@ pub struct ScriptOutput {
     /// The interpreter, ready for the next call. `None` if it must not be reused, for example after running
     /// out of memory.
     pub interpreter: Option<Interpreter>,
-    /// The script's return value, or the error that ended it. Both an `Err` and a returned error reply begin
-    /// with their code (`ERR …`).
+    /// The script's return value, or the error that ended it. The text of an `Err` begins with an error code
+    /// (`ERR …`), as does the text of a [`Reply::Error`] that the script returns.
     pub result: Result<Reply, String>,
     /// The functions that a [library](ScriptCode::Library) has registered, sorted by name.
     pub functions: Vec<FunctionInfo>,
@@ -165,7 +165,7 @@ impl Interpreter {
         }
     }
 
-    /// Prepares `call`. It starts with the first [`ScriptExecution::resume`].
+    /// Prepares `call`. The script starts running at the first [`ScriptExecution::resume`].
     pub fn begin(self, call: ScriptCall) -> ScriptExecution {
         ScriptExecution(State::Prepared(self, Box::new(call)))
     }
@@ -188,8 +188,8 @@ impl fmt::Debug for Interpreter {
 }
 
 impl Drop for Interpreter {
-    /// Resumes the fiber until it exits normally. Its stack must not be unwound by force, because it holds
-    /// Lua's C frames.
+    /// Resumes the fiber until it exits normally. Dropping a suspended coroutine would unwind its stack,
+    /// which is unsafe here, because the stack holds frames of Lua's C code.
     fn drop(&mut self) {
         while !self.fiber.done() {
             let _ = self.fiber.resume(FiberInput::Shutdown);
@@ -197,8 +197,9 @@ impl Drop for Interpreter {
     }
 }
 
-/// A script in progress. It may be dropped at any time, but that frees its heap without pausing, which blocks
-/// for up to half a second. [`ScriptInput::Stop`] does not block.
+/// A script in progress. It may be dropped at any time, but dropping frees its Lua heap all at once, which
+/// blocks the thread for up to half a second. To avoid blocking, end the script with [`ScriptInput::Stop`],
+/// which frees the heap over several steps.
 #[derive(Debug)]
 pub struct ScriptExecution(State);
 
@@ -210,7 +211,7 @@ enum State {
 }
 
 impl ScriptExecution {
-    /// Runs the script until its next step.
+    /// Runs the script until it calls a command, pauses or ends.
     ///
     /// If called again after [`ScriptStep::Done`], it returns an error result.
     pub fn resume(&mut self, input: ScriptInput) -> ScriptStep {

@@ -1,4 +1,4 @@
-//! Redis 7 compatible Lua scripts and functions: the runtime for `EVAL`, `EVALSHA` and `FCALL`.
+//! Lua scripts and functions, compatible with Redis 7: the runtime for `EVAL`, `EVALSHA` and `FCALL`.
 //!
 //! An [`Interpreter`] runs one script at a time, on its own stack. A script is suspended whenever it calls a
 //! command, and resumed with the reply. A long-running script also pauses periodically, so that other

@@ -1,5 +1,5 @@
-//! Memory accounting for a script. Its Lua heap and its buffers outside of Lua both count against the node's
-//! budget.
+//! Memory accounting for a script. Both the script's Lua heap and its *buffers* count against the node's
+//! memory budget. Buffers are the memory that Rust code allocates for the script outside of the Lua heap.
 
 use std::fmt::{self, Display, Formatter};
 use std::ops::Deref;
@@ -10,17 +10,19 @@ use gyre_protocol::{MemoryBudget, Reservation};
 use crate::meter::{Meter, SLICE_BYTES, Work};
 use crate::native::NativeError;
 
-/// The size limit of a script's Lua heap, in bytes. The same limit applies separately to the sum of its
-/// buffers: output of library functions, arguments and replies of commands, log lines and the result.
+/// The size limit of a script's Lua heap, in bytes. The same limit applies separately to the total size of
+/// the script's buffers, which hold the output of library functions, the arguments and replies of commands,
+/// log lines, and the script's result.
 pub const MEMORY_BYTES_MAX: usize = 256 << 20;
 
-/// Memory that does not count against the budget, so that small scripts can run while the budget is
-/// exhausted.
+/// This much of each script's memory does not count against the budget, so that small scripts can run even
+/// while the budget is exhausted.
 const BUDGET_EXEMPT_BYTES: usize = 512 << 10;
-/// The heap limit and the reservation change in multiples of this.
+/// The size that Lua's heap may reach, and the amount that is reserved from the budget, change in multiples
+/// of this many bytes.
 const RESERVATION_STEP_BYTES: usize = 64 << 10;
-/// A [`Buffer`] doubles up to this size. Above it, it grows by a quarter, so that little of the limit is left
-/// unused.
+/// A full [`Buffer`] below this size doubles its capacity. A larger one grows by only a quarter, because
+/// unused capacity also counts against the script's memory limit.
 const DOUBLING_BYTES_MAX: usize = 1 << 20;
 
 /// The limit that a script has reached.
@@ -97,8 +99,8 @@ impl MemoryAccount {
     }
 
     fn resize(&mut self, heap_bytes: usize, buffer_bytes: usize) -> Result<(), MemoryLimit> {
-        // Round the buffers down to whole steps, so that small buffers never touch the budget's shared
-        // counter.
+        // Round the size of the buffers down to a multiple of `RESERVATION_STEP_BYTES`, so that small buffers
+        // cause no update of the budget's counter, which all threads share.
         let needed = (heap_bytes + buffer_bytes / RESERVATION_STEP_BYTES * RESERVATION_STEP_BYTES)
             .saturating_sub(BUDGET_EXEMPT_BYTES);
         let reserved = self.reservation.bytes();
@@ -119,7 +121,8 @@ pub(crate) struct BufferReservation {
 }
 
 impl BufferReservation {
-    /// Reserves `bytes` more. Call it before allocating them. A failure stops the script.
+    /// Reserves `bytes` additional bytes. Call this before allocating the memory. If the reservation fails,
+    /// the script is stopped.
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), NativeError> {
         Meter::current(|meter| meter.reserve_buffer(bytes))?;
         self.bytes += bytes;
@@ -159,7 +162,8 @@ impl Drop for BufferReservation {
     }
 }
 
-/// The output of a library function, within the script's time and memory limits.
+/// A buffer for the output of a library function such as `cjson.encode`. Its memory counts against the
+/// script's memory limit, and the script can be paused or stopped while much data is appended.
 #[derive(Default)]
 pub(crate) struct Buffer {
     bytes: Vec<u8>,
@@ -167,7 +171,8 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
-    /// The bytes so far, with capacity for `count` more. The caller must not add more than that.
+    /// Makes room for `count` more bytes, and returns the underlying vector. The caller must not append more
+    /// than `count` bytes to it.
     #[inline]
     pub(crate) fn reserve(&mut self, count: usize) -> Result<&mut Vec<u8>, NativeError> {
         self.reservation.reserve(&mut self.bytes, count)?;
@@ -193,6 +198,7 @@ impl Deref for Buffer {
     }
 }
 
+/// Appends `bytes` to `out` in slices, so that the script can be paused or stopped between two slices.
 fn append(out: &mut Vec<u8>, bytes: &[u8]) -> Result<(), NativeError> {
     bytes.chunks(SLICE_BYTES).try_for_each(|slice| {
         out.extend_from_slice(slice);

@@ -1,9 +1,13 @@
 //! Measures the time and memory of the running script, and pauses or stops it.
 //!
-//! The patched Lua (`native/gyre.h`) and the libraries in Rust count down the same thread-local [`Counters`].
-//! When one expires, the interpreter's stack is suspended. That does not touch the Lua state, so it is safe
-//! even in the middle of a garbage collection. Stopping raises an error, so it takes effect only at the next
-//! instruction, or at the next check in a library's loop.
+//! The patched Lua interpreter (`native/gyre.h`) and the library functions written in Rust count down the
+//! same thread-local [`Counters`]: one for Lua instructions, and one for other work. When either counter
+//! drops below zero, the script *pauses*: the interpreter, which runs on its own stack, is suspended, and
+//! control returns to the *caller*, the code that drives the script. A pause does not touch the Lua state, so
+//! it is safe even in the middle of a garbage collection.
+//!
+//! *Stopping* a script raises a Lua error, which is not safe at every point. So a stop takes effect only at
+//! the next instruction, or when a library function next checks for it.
 //!
 //! This is the only module of the crate with unsafe code.
 
@@ -20,14 +24,15 @@ use crate::fiber::{FiberInput, FiberOutput};
 use crate::memory::{MemoryAccount, MemoryLimit};
 use crate::native::NativeError;
 
-/// Instructions between two pauses: about a millisecond.
+/// The number of Lua instructions between two pauses. Executing them takes about a millisecond.
 const PAUSE_INSTRUCTIONS: isize = 100_000;
-/// Units of [`Work`] between two pauses: about a millisecond.
+/// The number of [`Work`] units between two pauses. That much work takes about a millisecond.
 const PAUSE_WORK: isize = 200_000;
-/// Bytes that a scan or a hash processes between two checks.
+/// Long strings are scanned, copied and hashed in slices of this many bytes. Between two slices, the script
+/// can be paused or stopped.
 pub(crate) const SLICE_BYTES: usize = 64 << 10;
 
-/// `gyre_Counters` of `native/gyre.h`, which documents the fields.
+/// The Rust declaration of the struct `gyre_Counters` in `native/gyre.h`. The fields are documented there.
 #[repr(C)]
 struct Counters {
     instructions: Cell<isize>,
@@ -46,15 +51,17 @@ unsafe extern "C" {
     safe fn gyre_pause();
 }
 
-/// Enforces the time and memory limits of one interpreter, and suspends it to return control to the caller.
+/// Enforces the time and memory limits of one interpreter, and suspends the interpreter to return control to
+/// the caller.
 pub(crate) struct Meter<'a> {
     lua: &'a Lua,
     yielder: &'a Yielder<FiberInput, FiberOutput>,
     counters: &'static Counters,
     account: RefCell<MemoryAccount>,
-    /// Whether a call is in progress. There are no pauses while Lua starts.
+    /// Whether a script is running. It is false while the interpreter is being initialized, so that
+    /// initialization never pauses.
     is_running: Cell<bool>,
-    /// The error reply of a script that must end.
+    /// If the script has been stopped, the error reply that the client will receive.
     stop_reason: RefCell<Option<String>>,
     is_out_of_memory: Cell<bool>,
     now_ms: Cell<u64>,
@@ -95,17 +102,18 @@ impl Meter<'_> {
     /// Calls `action` with the meter of the interpreter that runs on this thread.
     ///
     /// # Panics
-    /// The caller is not on an interpreter's stack.
+    /// If this function is called from code that does not run on an interpreter's stack.
     pub(crate) fn current<T>(action: impl FnOnce(&Meter<'_>) -> T) -> T {
         let meter = gyre_thread_counters().meter.get().cast::<Meter<'_>>();
         // SAFETY: the pointer is cleared whenever control leaves the meter's stack, and when the meter is
-        // dropped. So it is either null or points into a frame of `install` below this one.
+        // dropped. So it is either null, or points to the meter in the stack frame of an `install` call that
+        // has not returned yet.
         #[expect(unsafe_code, reason = "C code and buffers cannot borrow the meter")]
         let meter = unsafe { meter.as_ref() };
         action(meter.expect("only code on an interpreter's stack is metered"))
     }
 
-    /// Starts metering a call whose `os.clock` begins at `now_ms`.
+    /// Starts metering a script whose `os.clock` begins at `now_ms`.
     pub(crate) fn begin(&self, now_ms: u64) {
         self.counters.instructions.set(PAUSE_INSTRUCTIONS);
         self.counters.work.set(PAUSE_WORK);
@@ -114,7 +122,8 @@ impl Meter<'_> {
         self.now_ms.set(now_ms);
     }
 
-    /// Ends the call and returns its memory to the budget. Returns the error reply if the script was stopped.
+    /// Ends the metering of the script, and releases the reservation for its heap. Returns the error reply if
+    /// the script was stopped.
     pub(crate) fn end(&self) -> Option<String> {
         self.is_running.set(false);
         self.counters.is_stopped.set(false);
@@ -122,8 +131,8 @@ impl Meter<'_> {
         self.stop_reason.take()
     }
 
-    /// `os.clock` in milliseconds. It depends only on the number of instructions, so a retry sees the same
-    /// values.
+    /// The value of `os.clock`, in milliseconds. It advances with the number of executed instructions instead
+    /// of with real time, so a script that is retried sees the same values.
     pub(crate) fn now_ms(&self) -> u64 {
         self.now_ms.get()
     }
@@ -132,7 +141,8 @@ impl Meter<'_> {
         self.is_out_of_memory.get()
     }
 
-    /// Returns control to the caller. Other interpreters use the thread's counters until this one is resumed.
+    /// Suspends the interpreter and returns control to the caller. Other interpreters may use the thread's
+    /// counters in the meantime, so the counters are saved here and restored on resumption.
     pub(crate) fn suspend(&self, output: FiberOutput) -> FiberInput {
         let Counters { instructions, work, is_stopped, is_protected, meter, .. } = self.counters;
         let saved = (instructions.get(), work.get(), is_stopped.take(), is_protected.take());
@@ -162,8 +172,9 @@ impl Meter<'_> {
         if !self.is_running.get() {
             return;
         }
-        // The collector may have freed memory that other scripts need, so shrink the reservation. Skip that
-        // inside `with_reserved_heap`, whose reservation is about to be used.
+        // The garbage collector may have freed memory that other scripts need, so shrink the reservation. Do
+        // not shrink it inside `with_reserved_heap` (where `is_protected` is false), because the memory
+        // reserved there is about to be allocated.
         if self.counters.is_protected.get() {
             self.account.borrow_mut().shrink_heap(self.lua.used_memory().saturating_mul(2));
             self.apply_heap_limit();
@@ -171,7 +182,8 @@ impl Meter<'_> {
         self.handle_input(self.suspend(FiberOutput::Pause));
     }
 
-    /// The reply in `input`, or `None` if `input` stops the script.
+    /// Acts on the `input` with which the caller has resumed the script. Returns the command reply in `input`
+    /// (null for `Continue`), or stops the script and returns `None`.
     fn handle_input(&self, input: FiberInput) -> Option<Reply> {
         match input {
             FiberInput::Reply(reply) => return Some(reply),
@@ -189,8 +201,8 @@ impl Meter<'_> {
         self.counters.work.set(PAUSE_WORK);
     }
 
-    /// Running out of memory stops the script. If `pcall` could catch that error, a script's result would
-    /// depend on other requests.
+    /// Stops the script because it has reached `limit`. The script cannot catch this error with `pcall`. If
+    /// it could, its result would depend on how much of the memory budget other requests are using.
     fn fail(&self, limit: MemoryLimit) -> NativeError {
         self.is_out_of_memory.set(true);
         self.stop(format!("ERR not enough memory: {limit}"));
@@ -220,14 +232,15 @@ impl Meter<'_> {
         self.account.borrow_mut().shrink_buffers(bytes);
     }
 
-    /// Runs `action` with each allocation checked against the limits. Compilation and script code must run in
-    /// here.
+    /// Runs `action`, and checks each of its Lua allocations against the memory limits. All compilation and
+    /// all execution of script code must happen inside such an `action`.
     pub(crate) fn protected<T>(&self, action: impl FnOnce() -> T) -> T {
         self.with_protection(true, action)
     }
 
-    /// Reserves `bytes` of heap and runs `action`, which allocates about that much, without a check of each
-    /// allocation. This is faster, because mlua then makes no protected call for each value.
+    /// Reserves `bytes` of heap, and runs `action` without checking its individual allocations. `action`
+    /// should allocate about `bytes`. This is faster than [`Meter::protected`]: when allocations cannot fail,
+    /// `mlua` does not wrap the creation of each value in a protected call (`lua_pcall`).
     pub(crate) fn with_reserved_heap<T>(
         &self,
         bytes: usize,
@@ -271,7 +284,7 @@ impl Drop for Meter<'_> {
     }
 }
 
-/// Counts the work of a Rust function, in units of a few nanoseconds.
+/// Counts the work that a Rust function does for the script. One unit of work takes a few nanoseconds.
 #[derive(Clone, Copy)]
 pub(crate) struct Work(&'static Counters);
 
@@ -280,7 +293,8 @@ impl Work {
         Self(gyre_thread_counters())
     }
 
-    /// Counts `units`, and pauses the script when that is due.
+    /// Counts `units` of work, and pauses the script if it has done [`PAUSE_WORK`] units since the last
+    /// pause.
     #[inline]
     pub(crate) fn charge(self, units: usize) {
         let left = self.0.work.get().saturating_sub_unsigned(units);
@@ -290,14 +304,15 @@ impl Work {
         }
     }
 
-    /// Like [`Work::charge`], and fails if the script was stopped.
+    /// Like [`Work::charge`], but returns an error if the script has been stopped. With 0 units, it serves as
+    /// a check for a stop.
     #[inline]
     pub(crate) fn charge_checked(self, units: usize) -> Result<(), NativeError> {
         self.charge(units);
         if self.0.is_stopped.get() { Err(NativeError::Stopped) } else { Ok(()) }
     }
 
-    /// Counts copying or comparing `bytes`.
+    /// Like [`Work::charge_checked`], for the work of copying or comparing `bytes` bytes.
     #[inline]
     pub(crate) fn charge_bytes(self, bytes: usize) -> Result<(), NativeError> {
         self.charge_checked(1 + bytes / 16)

@@ -7,13 +7,14 @@ use crate::meter::Work;
 use crate::native::{Arguments, NativeError, register};
 use crate::number;
 
-/// Tables deeper than this are packed as nil (`LUACMSGPACK_MAX_NESTING`).
+/// Tables that are nested deeper than this are packed as nil (`LUACMSGPACK_MAX_NESTING` in Redis).
 const PACK_DEPTH_MAX: usize = 16;
-/// Maximum nesting depth when unpacking. Redis is limited by Lua's stack instead.
+/// Maximum nesting depth when unpacking. Redis has no such constant: there, the size of Lua's stack limits
+/// the depth.
 const UNPACK_DEPTH_MAX: usize = 2000;
-/// Maximum number of results of one `unpack`: the capacity of Lua's stack, less a margin.
+/// Maximum number of results of one `unpack`: somewhat fewer than Lua's stack can hold.
 const RESULTS_MAX: usize = 7000;
-/// The longest encoding of a number or a length.
+/// The size of the longest encoding of a number or a length: a type byte and eight more bytes.
 const HEADER_BYTES_MAX: usize = 9;
 
 pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
@@ -163,11 +164,12 @@ fn pack_integer(out: &mut Vec<u8>, number: i64) {
 }
 
 /// Unpacks up to `limit` values starting at byte `offset`, and returns them preceded by the offset of the
-/// next value. Without a limit, returns all values and no offset.
+/// next value (-1 at the end of the input). Without a limit, returns all values and no offset.
 fn unpack(args: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<MultiValue, NativeError> {
     let text = args.text(1)?;
     let text = text.as_bytes();
-    // A limit and an offset of 0 mean all values, also for `unpack_limit`.
+    // If both the limit and the offset are 0, `unpack_limit` behaves like `unpack`: it returns all values and
+    // no offset.
     let limit = limit.filter(|limit| *limit != 0 || offset != 0);
     if offset < 0 || limit.is_some_and(|limit| limit < 0) {
         return Err(NativeError::new(format!(

@@ -1,8 +1,9 @@
 //! Argument handling and error raising for Rust functions that scripts call.
 //!
-//! `mlua` would raise an error as userdata that owns memory outside of the Lua heap. So a function returns
-//! the value that Redis would raise, followed by a marker, and the patched Lua raises that value (see
-//! [`to_lua_results`]).
+//! These functions do not return their errors to `mlua`, which would raise them as userdata. Such userdata
+//! owns memory outside of the Lua heap, where the script's heap limit does not count it. Instead, a failing
+//! function returns two values: the error value that Redis would raise, and [`RAISE_MARKER`]. The patched Lua
+//! interpreter recognizes the marker and raises the error value (see [`to_lua_results`]).
 
 use std::fmt::{self, Display, Formatter};
 use std::ptr;
@@ -16,12 +17,13 @@ use crate::to_lua::error_table;
 
 /// Maximum length of an error message or status reply, in bytes. Longer error messages are truncated.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// The value that `gyre_is_raise_marker` in `native/gyre.h` checks for. Scripts cannot create light userdata.
+/// The last return value of a function that raises an error. `gyre_is_raise_marker` in `native/gyre.h` checks
+/// for it. A script cannot forge the marker, because scripts cannot create light userdata.
 const RAISE_MARKER: LightUserData = LightUserData(ptr::without_provenance_mut(1));
 /// Units of [`Work`] for passing one argument to Rust.
 const ARGUMENT_WORK: usize = 20;
 
-/// Maximum number of stack frames searched for the script location of an error.
+/// Maximum number of stack frames that are searched to find the line of the script that caused an error.
 const STACK_SEARCH_DEPTH_MAX: usize = 64;
 
 /// An error of a Rust function that a script has called.
@@ -31,7 +33,7 @@ pub(crate) enum NativeError {
     Text(String),
     /// An error reply, raised as a table.
     Reply { text: String, is_from_command: bool },
-    /// The script was stopped or is out of memory. The [`Meter`] has its error reply.
+    /// The script was stopped or is out of memory. The error reply for the client is stored in the [`Meter`].
     Stopped,
 }
 
@@ -40,7 +42,8 @@ impl NativeError {
         Self::Text(text.into())
     }
 
-    /// An error reply that does not come from a command. `text` has no error code.
+    /// An error reply that does not come from a command. This function prefixes `text` with the error code
+    /// `ERR`.
     pub(crate) fn reply(text: &str) -> Self {
         Self::Reply { text: format!("ERR {text}"), is_from_command: false }
     }
@@ -48,7 +51,9 @@ impl NativeError {
     /// Converts the error to the Lua value to raise: a string, or a table with an `err` field.
     pub(crate) fn into_value(self, lua: &Lua) -> Result<Value, Self> {
         let (Self::Text(text) | Self::Reply { text, .. }) = &self else { return Err(self) };
-        // Reserve the memory up front, because a protected call fails at the C stack limit.
+        // Reserve the memory in advance, so that `mlua` creates the value without a protected call
+        // (`lua_pcall`). Such a call would itself fail if the script has reached Lua's limit on nested C
+        // calls.
         Meter::current(|meter| {
             meter.with_reserved_heap(text.len(), || {
                 if let Self::Reply { is_from_command, .. } = self {
@@ -84,8 +89,8 @@ pub(crate) fn script_location(lua: &Lua) -> Option<(String, usize)> {
     (1..STACK_SEARCH_DEPTH_MAX).map_while(|level| lua.inspect_stack(level, line_of)).flatten().next()
 }
 
-/// The script location that called the current function. Skips frames of the sandbox, and returns `None` if
-/// the caller is a C function.
+/// The chunk name and line number from which the script called the current function. Skips the frames of the
+/// sandbox's own Lua code, and returns `None` if the caller is a C function.
 fn caller_location(lua: &Lua) -> Option<(String, usize)> {
     (1..STACK_SEARCH_DEPTH_MAX)
         .map_while(|level| {
@@ -102,8 +107,8 @@ fn line_of(frame: &mlua::debug::Debug<'_>) -> Option<(String, usize)> {
     is_script.then(|| Some((source.into_owned(), frame.current_line()?))).flatten()
 }
 
-/// Converts `outcome` to the values that a function returns to Lua. An error is raised as soon as the
-/// function has returned.
+/// Converts `outcome` to the values that a function returns to Lua. For an error, these are the error value
+/// and [`RAISE_MARKER`], so Lua raises the error as soon as the function has returned.
 pub(crate) fn to_lua_results(
     lua: &Lua,
     outcome: Result<impl IntoLuaMulti, NativeError>,
@@ -112,7 +117,8 @@ pub(crate) fn to_lua_results(
         Ok(values) => values.into_lua_multi(lua),
         Err(native_error) => {
             Work::new().charge(500);
-            // A stopped script executes no further instruction, so it never sees the nil.
+            // If the script was stopped, there is no error value, and nil takes its place. A stopped script
+            // executes no further instruction, so it never sees that nil.
             let error = native_error.into_value(lua).unwrap_or(Value::Nil);
             Ok(MultiValue::from_vec(vec![error, Value::LightUserData(RAISE_MARKER)]))
         }
@@ -171,7 +177,7 @@ impl<'a> Arguments<'a> {
         self.optional_text(position)?.ok_or_else(|| self.type_error(position, "string"))
     }
 
-    /// Like [`Arguments::text`], but `None` for a value of another type.
+    /// Like [`Arguments::text`], but returns `None` if the argument is neither a string nor a number.
     pub(crate) fn optional_text(&self, position: usize) -> Result<Option<LuaString>, NativeError> {
         match self.get(position) {
             Value::String(text) => Ok(Some(text.clone())),
@@ -236,7 +242,7 @@ pub(crate) fn message_of(value: &Value) -> Option<String> {
     }
 }
 
-/// The first [`MESSAGE_BYTES_MAX`] of `bytes`.
+/// `bytes`, cut to a length of at most [`MESSAGE_BYTES_MAX`].
 pub(crate) fn truncated(bytes: &[u8]) -> &[u8] {
     let bytes = bytes.get(..MESSAGE_BYTES_MAX).unwrap_or(bytes);
     Work::new().charge(bytes.len());

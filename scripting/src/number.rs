@@ -20,8 +20,8 @@ pub(crate) fn from_unsigned(number: u64) -> f64 {
     number as f64
 }
 
-/// Truncates `number` to the 64 bits of a signed or unsigned integer. NaN and values that are too small give
-/// 2^63, and values that are too large give 0.
+/// Truncates `number` to an integer, and returns its 64 bits, in two's complement if it is negative. NaN and
+/// values below `i64::MIN` give 2^63, and values above `u64::MAX` give 0.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked first")]
 pub(crate) fn to_bits(number: f64) -> u64 {
     const LIMIT: f64 = 18_446_744_073_709_551_616.0;
@@ -40,12 +40,13 @@ pub(crate) fn to_single(number: f64) -> f32 {
     number as f32
 }
 
-/// Milliseconds as seconds.
+/// Converts milliseconds to seconds.
 pub(crate) fn seconds(milliseconds: u64) -> f64 {
     from_integer(i64::try_from(milliseconds).unwrap_or(i64::MAX)) / 1000.0
 }
 
-/// Parses the number at the start of `text` like C's `strtod`. Returns it with its length in bytes.
+/// Parses the number at the start of `text` like C's `strtod`. Returns the number and how many bytes of
+/// `text` it occupies.
 pub(crate) fn read(text: &[u8]) -> Option<(f64, usize)> {
     let sign = usize::from(matches!(text.first(), Some(b'+' | b'-')));
     let is_negative = text.first() == Some(&b'-');

@@ -1,7 +1,9 @@
 //! Lua 5.1 pattern matching.
 //!
-//! The matcher behaves like the one in `lstrlib.c`, except that it can be interrupted, and that it returns an
-//! error if a pattern is too complex for its stack.
+//! The matcher behaves like the one in Lua's `lstrlib.c`, with two differences: it can be interrupted, and it
+//! returns an error instead of overflowing the stack if a pattern is too complex. As in `lstrlib.c`, the
+//! *subject* is the string that is searched, `s` is an offset in the subject, and `p` is an offset in the
+//! pattern.
 
 use mlua::{Lua, MultiValue, Value};
 
@@ -14,7 +16,8 @@ const CAPTURES_MAX: usize = 32;
 /// Maximum nesting depth of repetitions and captures, as in later versions of Lua (`MAXCCALLS`).
 const DEPTH_MAX: usize = 200;
 
-/// A search without a pattern looks for this many leading bytes of the needle, and then compares the rest.
+/// A search for plain text first looks for this many leading bytes of that text (the needle), and compares
+/// the rest of the needle only where they occur.
 const NEEDLE_HEAD_BYTES: usize = 1024;
 
 /// `string.find`.
@@ -42,7 +45,8 @@ pub(crate) fn find(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
     }))
 }
 
-/// The first position of `needle`. Searches one slice at a time, so that the script can pause.
+/// The offset of the first occurrence of `needle` in `subject`. Searches one slice of `subject` at a time, so
+/// that the script can pause.
 fn find_plain(subject: &[u8], needle: &[u8], work: Work) -> Result<Option<usize>, NativeError> {
     let head = needle.get(..NEEDLE_HEAD_BYTES).unwrap_or(needle);
     let mut at = 0;
@@ -72,9 +76,9 @@ pub(crate) fn match_first(args: &Arguments<'_>) -> Result<MultiValue, NativeErro
     (0..count).map(|index| matcher.capture(args.lua, index, start, end)).collect()
 }
 
-/// `search(subject, pattern, from, has_anchor)`, the basis of `gmatch` and `gsub`. Returns the first and last
-/// position of the next match, and its captures. A leading `^` is an anchor if `has_anchor`, and otherwise a
-/// literal.
+/// Implements `host.search(subject, pattern, from, allows_anchor)`, on which `lua/strings.lua` builds
+/// `gmatch` and `gsub`. Returns the first and the last position of the next match, and its captures. A
+/// leading `^` is an anchor if `allows_anchor` is true, and a literal character otherwise.
 pub(crate) fn search_next(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
     let (subject, pattern) = (args.text(1)?, args.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
@@ -129,9 +133,11 @@ fn lua_position(position: usize) -> Value {
 
 #[derive(Clone, Copy, PartialEq)]
 enum CaptureEnd {
+    /// The matcher has not reached the capture's `)` yet.
     Open,
     /// `()`, which captures only a position.
     Position,
+    /// The capture ends before this offset in the subject.
     At(usize),
 }
 
@@ -143,19 +149,21 @@ enum Capture<'a> {
 struct Matcher<'a> {
     subject: &'a [u8],
     pattern: &'a [u8],
-    /// Whether the pattern began with `^`.
+    /// Whether the pattern began with the anchor `^`, which has been removed from `pattern`.
     is_anchored: bool,
+    /// The start offset in the subject and the end of each capture.
     captures: Vec<(usize, CaptureEnd)>,
     depth: usize,
     work: Work,
 }
 
+/// The offset in the subject at which a match ends, or `None` if there is no match.
 type MatchResult = Result<Option<usize>, NativeError>;
 
 impl<'a> Matcher<'a> {
     fn new(subject: &'a [u8], pattern: &'a [u8], has_anchor: bool) -> Self {
         let work = Work::new();
-        // A pattern ends at its first NUL byte. Patterns use `%z` to match one.
+        // As in Lua 5.1, a pattern ends at its first NUL byte. To match a NUL byte, a pattern must use `%z`.
         let pattern = work.until_nul(pattern);
         let (pattern, is_anchored) = match pattern.strip_prefix(b"^") {
             Some(rest) if has_anchor => (rest, true),
@@ -164,7 +172,7 @@ impl<'a> Matcher<'a> {
         Self { subject, pattern, is_anchored, captures: Vec::new(), depth: 0, work }
     }
 
-    /// The first match that begins at or after `from`.
+    /// The start and end offsets of the first match that begins at or after `from`.
     fn search(&mut self, from: usize) -> Result<Option<(usize, usize)>, NativeError> {
         for start in from..=self.subject.len() {
             self.captures.clear();
@@ -317,7 +325,8 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Matches `%bxy` (text between balanced delimiters), whose `x` is at `p`.
+    /// Matches `%bxy`: text between the balanced delimiters `x` and `y`. `p` is the offset of `x` in the
+    /// pattern.
     fn balanced(&self, s: usize, p: usize) -> MatchResult {
         let (Some(open), Some(close)) = (self.pattern_byte(p), self.pattern_byte(p + 1)) else {
             return Err(NativeError::new("unbalanced pattern"));
@@ -369,7 +378,8 @@ impl<'a> Matcher<'a> {
                 }
                 loop {
                     self.work.charge_checked(1)?;
-                    // The first character may be `]`.
+                    // Consume a character before looking for the closing `]`, because a `]` at the start of a
+                    // set is an ordinary member of the set.
                     match self.pattern_byte(at) {
                         None => return Err(NativeError::new("malformed pattern (missing ']')")),
                         Some(b'%') => at += 2,
@@ -395,7 +405,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// Whether `byte` is in the set from its `[` at `p` to its `]` at `last`.
+    /// Whether `byte` is in the set whose `[` is at pattern offset `p` and whose `]` is at offset `last`.
     fn in_set(&self, byte: u8, mut p: usize, last: usize) -> bool {
         let result_if_found = self.pattern_byte(p + 1) != Some(b'^');
         if !result_if_found {
@@ -425,8 +435,8 @@ impl<'a> Matcher<'a> {
         !result_if_found
     }
 
-    /// Capture `index` of the match from `start` to `end`. If the pattern has no captures, index 0 is the
-    /// whole match.
+    /// Returns capture number `index` of the match that extends from `start` to `end`. If the pattern has no
+    /// captures, index 0 is the whole match.
     fn captured(&self, index: usize, start: usize, end: usize) -> Result<Capture<'a>, NativeError> {
         let (from, to) = match self.captures.get(index) {
             Some((from, CaptureEnd::At(to))) => (*from, *to),
@@ -438,7 +448,7 @@ impl<'a> Matcher<'a> {
         Ok(Capture::Text(self.subject.get(from..to).unwrap_or_default()))
     }
 
-    /// [`Matcher::captured`] as a Lua value.
+    /// The result of [`Matcher::captured`], converted to a Lua value.
     fn capture(&self, lua: &Lua, index: usize, start: usize, end: usize) -> Result<Value, NativeError> {
         self.work.charge_checked(20)?;
         Ok(match self.captured(index, start, end)? {

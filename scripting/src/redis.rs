@@ -1,5 +1,5 @@
-//! `redis.*` and `math.random`: the functions that call back to the caller or use the state of the running
-//! script.
+//! The Lua functions `redis.*` and `math.random`. Unlike the other library functions, they depend on the
+//! state of the running script, or send commands to the *caller*: the server code that drives the script.
 
 use gyre_protocol::{Reply, Resp};
 use mlua::{Lua, MultiValue, Scope, Table, Value};
@@ -13,8 +13,8 @@ use crate::run::RunState;
 use crate::source::Sha;
 use crate::to_lua::{error_table, error_text, reply_bytes};
 
-/// The pseudo-command for `redis.acl_check_cmd`. Its arguments are the command to check. The caller replies
-/// with null if the script's user may not run that command.
+/// The name of the pseudo-command that `redis.acl_check_cmd` sends to the caller. The arguments after this
+/// name are the command to check. The caller replies with null if the script's user may not run that command.
 pub const ACL_CHECK: &[u8] = b"redis.acl_check_cmd";
 
 const LOG_LEVELS: [(&str, i64); 4] =
@@ -98,7 +98,7 @@ pub(crate) fn math<'scope, 'env>(
     Ok(table)
 }
 
-/// Registers functions that need the script's state in a Lua table.
+/// Adds functions to a Lua table, and passes the script's [`RunState`] to each of them when it is called.
 struct Registrar<'a, 'scope, 'env> {
     scope: &'scope Scope<'scope, 'env>,
     run: &'env RunState<'env>,
@@ -114,7 +114,7 @@ impl Registrar<'_, '_, '_> {
         let run = self.run;
         let native = self.scope.create_function(move |lua, mut values: MultiValue| {
             let outcome = function(run, &Arguments::new(lua, name, &values));
-            // The result reuses the allocation of the arguments.
+            // Reuse the vector of arguments for the result, to save an allocation.
             values.clear();
             to_lua_results(
                 lua,
@@ -165,8 +165,8 @@ fn log(run: &RunState<'_>, args: &Arguments<'_>) -> Result<Value, NativeError> {
     Ok(Value::Nil)
 }
 
-/// Sends the command in `args` to the caller, with `prefix` before its name, and returns the reply. An error
-/// reply becomes an `Err`.
+/// Sends the command in `args` to the caller, and returns the reply. `prefix`, if given, is inserted as an
+/// additional word before the command's name. An error reply becomes an `Err`.
 fn call(run: &RunState<'_>, args: &Arguments<'_>, prefix: Option<&[u8]>) -> Result<Value, NativeError> {
     let reply = {
         let mut reservation = BufferReservation::default();
@@ -177,10 +177,11 @@ fn call(run: &RunState<'_>, args: &Arguments<'_>, prefix: Option<&[u8]>) -> Resu
         return Err(NativeError::Reply { text, is_from_command: true });
     }
     if matches!(reply, Reply::Integer(_) | Reply::Null) {
-        // These take no memory in Lua.
+        // Integers and nulls need no memory on the Lua heap, so nothing has to be reserved.
         return Ok(run.field_names.to_lua(args.lua, &reply, run.resp())?);
     }
-    // The reply and its copy in Lua exist at the same time, also during pauses.
+    // The Rust reply and its Lua copy both exist until the conversion ends, and the conversion may pause. So
+    // reserve memory for each of them.
     let (bytes, mut reservation) = (reply_bytes(&reply), BufferReservation::default());
     reservation.grow(bytes)?;
     run.meter.with_reserved_heap(bytes, || Ok(run.field_names.to_lua(args.lua, &reply, run.resp())?))
@@ -213,7 +214,7 @@ fn command_args(
     Ok(command)
 }
 
-/// `7.4.0` as `0x00070400`.
+/// Encodes a version as a number with one byte per component: `7.4.0` becomes `0x00070400`.
 fn version_number(version: &str) -> u32 {
     version.split('.').take(3).fold(0, |number, part| number << 8 | part.parse::<u32>().unwrap_or(0) & 0xff)
 }

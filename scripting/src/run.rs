@@ -1,4 +1,5 @@
-//! The state of the running script that library functions read and change.
+//! The state that belongs to the running script, and that library functions such as `redis.setresp` and
+//! `math.random` read and change.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -22,10 +23,11 @@ const LOG_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct RunState<'y> {
     pub(crate) meter: &'y Meter<'y>,
-    /// The names of the fields that replies have in Lua.
+    /// The names of the table fields that represent replies in Lua, such as `ok` and `err`.
     pub(crate) field_names: FieldNames,
     /// The script's `cjson` settings.
     pub(crate) json_settings: Rc<Cell<json::Settings>>,
+    /// The RESP version that the script has selected with `redis.setresp`.
     resp: Cell<Resp>,
     logs: RefCell<Logs>,
     random: RefCell<Random>,
@@ -52,7 +54,7 @@ impl<'y> RunState<'y> {
         })
     }
 
-    /// Resets the state for a new call.
+    /// Resets the state before `call` runs.
     pub(crate) fn begin(&self, call: &ScriptCall) {
         self.meter.begin(call.now_ms);
         self.resp.set(Resp::Two);
@@ -72,7 +74,8 @@ impl<'y> RunState<'y> {
         self.resp.set(resp);
     }
 
-    /// The chunk name for code that the script compiles with `load` or `loadstring`.
+    /// The chunk name (the source name in Lua's error messages) for code that the script compiles with `load`
+    /// or `loadstring`.
     pub(crate) fn chunk_name(&self) -> &'static str {
         self.chunk_name.get()
     }
@@ -94,7 +97,8 @@ impl<'y> RunState<'y> {
         self.logs.take().lines
     }
 
-    /// Joins `parts` into a log line. A line that exceeds the limits is dropped before it is built.
+    /// Joins `parts` with spaces, and records the result as a log line. If the line would exceed
+    /// [`LOG_LINES_MAX`] or [`LOG_BYTES_MAX`], it is dropped without being allocated.
     pub(crate) fn log(&self, level: ScriptLogLevel, parts: &[LuaString]) -> Result<(), NativeError> {
         let mut logs = self.logs.borrow_mut();
         let bytes = parts.iter().map(|part| part.as_bytes().len() + 1).sum::<usize>().saturating_sub(1);

@@ -1,13 +1,16 @@
 //! Parses the shebang line of scripts and libraries: `#!lua name=library flags=no-writes,allow-oom`.
 //!
-//! Parsing needs no interpreter. The caller must enforce the flags.
+//! Parsing needs no Lua interpreter. This crate only reports the flags; it is up to the server to act on
+//! them.
 
 use crate::native::lossy_string;
 
-/// Maximum length of the shebang line, in bytes. It is parsed outside of a script's time and memory limits.
+/// Maximum length of the shebang line, in bytes. The line needs a limit of its own, because a script's time
+/// and memory limits do not apply while the line is parsed.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// The flags that a script or function declares.
+/// The flags that a script or function declares. The constants describe what each flag means in Redis. Gyre
+/// accepts all of them, but only [`ScriptFlags::NO_WRITES`] has an effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ScriptFlags(u8);
 
@@ -36,7 +39,7 @@ impl ScriptFlags {
         Self::NAMES.iter().find(|(flag_name, _)| *flag_name == name).map(|(_, flag)| *flag)
     }
 
-    /// The names of all flags that are set, as FUNCTION LIST shows them.
+    /// The names of all flags that are set, as `FUNCTION LIST` shows them.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
         Self::NAMES.into_iter().filter(move |(_, flag)| self.contains(*flag)).map(|(name, _)| name)
     }
@@ -76,7 +79,7 @@ pub struct ParsedLibrary<'a> {
     pub code: &'a [u8],
 }
 
-/// Parses the shebang of a script. An error is the message without the `ERR` prefix.
+/// Parses the shebang of a script. On failure, returns the text of the error reply without the `ERR` prefix.
 pub fn script(text: &[u8]) -> Result<ParsedScript<'_>, String> {
     if !text.starts_with(b"#!") {
         return Ok(ParsedScript { flags: None, code: text });
@@ -101,7 +104,7 @@ pub fn script(text: &[u8]) -> Result<ParsedScript<'_>, String> {
     Ok(ParsedScript { flags: Some(flags), code })
 }
 
-/// Parses the shebang of a library. An error is the message without the `ERR` prefix.
+/// Parses the shebang of a library. On failure, returns the text of the error reply without the `ERR` prefix.
 pub fn library(text: &[u8]) -> Result<ParsedLibrary<'_>, String> {
     if !text.starts_with(b"#!") {
         return Err("Missing library metadata".to_string());
@@ -134,7 +137,8 @@ pub fn library(text: &[u8]) -> Result<ParsedLibrary<'_>, String> {
     Ok(ParsedLibrary { name, code })
 }
 
-/// Splits `text` before its first newline.
+/// Splits `text` before its first newline. Returns `None` if there is no newline within [`LINE_BYTES_MAX`]
+/// bytes.
 fn first_line(text: &[u8]) -> Option<(&[u8], &[u8])> {
     text.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n').map(|end| text.split_at(end))
 }

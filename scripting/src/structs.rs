@@ -7,9 +7,9 @@ use crate::meter::Work;
 use crate::native::{Arguments, NativeError, register};
 use crate::number;
 
-/// Maximum size of an integer, in bytes (`MAXINTSIZE`).
+/// Maximum size of an integer, in bytes (`MAXINTSIZE` in Redis).
 const INTEGER_BYTES_MAX: usize = 32;
-/// Maximum number of results of one `unpack`: the capacity of Lua's stack, less a margin.
+/// Maximum number of results of one `unpack`: somewhat fewer than Lua's stack can hold.
 const RESULTS_MAX: usize = 7000;
 
 pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
@@ -20,7 +20,8 @@ pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
     Ok(table)
 }
 
-/// One option of a format string: a letter and its size.
+/// One item of a format string, such as `i4`: its letter, and the number of bytes that it takes in the packed
+/// data.
 struct Item {
     letter: u8,
     bytes: usize,
@@ -42,7 +43,8 @@ impl<'a> Format<'a> {
         Self { rest: work.until_nul(text), is_big_endian: false, align: 1, work }
     }
 
-    /// The next item, which would begin at `offset` in the packed data.
+    /// Parses the next item. `offset` is the current position in the packed data, which determines the item's
+    /// padding.
     fn next(&mut self, offset: usize) -> Result<Option<Item>, NativeError> {
         self.work.charge_checked(10)?;
         let Some((letter, rest)) = self.rest.split_first() else { return Ok(None) };
@@ -73,7 +75,8 @@ impl<'a> Format<'a> {
         Ok(Some(Item { letter: *letter, bytes, padding }))
     }
 
-    /// Applies an option that has no value: byte order, alignment or a space.
+    /// Applies an item that packs no value: one that sets the byte order or the alignment, or a space, which
+    /// is ignored.
     fn apply_option(&mut self, letter: u8, args: &Arguments<'_>) -> Result<(), NativeError> {
         match letter {
             b' ' => {}
@@ -91,6 +94,7 @@ impl<'a> Format<'a> {
         Ok(())
     }
 
+    /// Parses the decimal number that follows an item's letter. Returns `default` if there is none.
     fn number(&mut self, default: usize) -> Result<usize, NativeError> {
         let digits = self.work.prefix_len(self.rest, |byte| byte.is_ascii_digit())?;
         if digits == 0 {
@@ -194,7 +198,7 @@ fn unpack(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
             }
             b'c' => {
                 if bytes == 0 {
-                    // With `c0`, the previous result is the length.
+                    // `c0` reads a string whose length is the value that was unpacked just before it.
                     let length = match results.pop() {
                         Some(Value::Number(length)) => length,
                         Some(value) => args.lua.coerce_number(value)?.unwrap_or(-1.0),

@@ -4,7 +4,7 @@ use gyre_protocol::{MemoryBudget, Reply};
 
 use crate::{Interpreter, ScriptCall, ScriptCode, ScriptInput, ScriptOutput, ScriptSource, ScriptStep};
 
-/// Runs `call` to completion. `handle_command` executes the commands that it calls.
+/// Runs `call` to completion. `handle_command` executes the commands that the script calls.
 pub(crate) fn run(
     interpreter: Interpreter,
     call: ScriptCall,
@@ -44,7 +44,7 @@ pub(crate) fn eval(text: &str) -> Result<Reply, String> {
     eval_with(text, &Reply::error("ERR no command is expected"))
 }
 
-/// The string that a script returns.
+/// Runs `script`, which must return a string, and returns that string.
 pub(crate) fn eval_string(script: &str) -> String {
     match eval(script) {
         Ok(Reply::Bulk(text)) => String::from_utf8_lossy(&text).into_owned(),
@@ -52,7 +52,8 @@ pub(crate) fn eval_string(script: &str) -> String {
     }
 }
 
-/// The error of a script, without its source location.
+/// Runs `script`, which must fail, and returns its error without the suffix
+/// ` script: <SHA-1>, on <location>`.
 pub(crate) fn eval_error(script: &str) -> String {
     let text = eval(script).unwrap_err();
     text.split(" script: ").next().unwrap().to_string()

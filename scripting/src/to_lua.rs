@@ -7,7 +7,8 @@ use crate::meter::Work;
 use crate::native::lossy_string;
 use crate::number;
 
-/// The field names that identify reply types in Lua tables, interned once per interpreter.
+/// The names of the table fields that identify reply types in Lua, such as `ok` in `{ok = "OK"}`. Each
+/// interpreter creates these Lua strings only once.
 pub(crate) struct FieldNames {
     pub(crate) ok: LuaString,
     pub(crate) err: LuaString,
@@ -43,7 +44,7 @@ impl FieldNames {
 
     /// Converts `reply` to the result of `redis.call`, in the RESP version that the script has selected.
     ///
-    /// The recursion is safe, because command replies nest only a few levels deep.
+    /// The recursion cannot overflow the stack, because command replies nest only a few levels deep.
     pub(crate) fn to_lua(&self, lua: &Lua, reply: &Reply, resp: Resp) -> mlua::Result<Value> {
         Work::new().charge_checked(20).map_err(mlua::Error::external)?;
         let text = |bytes: &[u8]| Ok(Value::String(lua.create_string(bytes)?));
@@ -53,8 +54,8 @@ impl FieldNames {
             Reply::Simple(line) => single_field_table(lua, &self.ok, lua.create_string(line.as_bytes())?),
             Reply::Error(line) => error_table(lua, &lossy_string(&error_text(line.as_bytes())), true),
             Reply::Integer(value) => Ok(Value::Number(number::from_integer(*value))),
-            // `Raw` holds a reply that another node has encoded. Commands that a script calls never return
-            // it.
+            // `Raw` holds a reply that another node has already encoded. The commands that a script calls
+            // never return `Raw`; it is listed only to make the match exhaustive.
             Reply::Bulk(bytes) | Reply::Raw(bytes) => text(bytes),
             Reply::Null | Reply::NullArray if is_resp2 => Ok(Value::Boolean(false)),
             Reply::Null | Reply::NullArray => Ok(Value::Nil),
@@ -158,8 +159,9 @@ pub(crate) fn reply_bytes(reply: &Reply) -> usize {
         }
 }
 
-/// Creates an error table. As in Redis, errors from commands are marked, because the error statistics have
-/// already counted them.
+/// Creates the Lua table for an error reply: `{err = text}`. As in Redis, an error that a command returned
+/// also gets the field `ignore_error_stats_update`, which means that the error statistics have already
+/// counted this error.
 pub(crate) fn error_table(lua: &Lua, text: &str, is_from_command: bool) -> mlua::Result<Value> {
     let table = lua.create_table_with_capacity(0, 2)?;
     table.raw_set("err", text)?;
@@ -176,7 +178,7 @@ fn single_field_table(lua: &Lua, name: &LuaString, value: impl mlua::IntoLua) ->
     Ok(Value::Table(table))
 }
 
-/// Sets `key` in `table`, unless it is `nil` or NaN, which Lua does not allow as keys.
+/// Sets `table[key]` to `value`. Does nothing if `key` is `nil` or NaN, which Lua does not allow as keys.
 fn set_unless_nil(table: &Table, key: Value, value: impl mlua::IntoLua) -> mlua::Result<()> {
     match key {
         Value::Nil => Ok(()),
@@ -185,8 +187,8 @@ fn set_unless_nil(table: &Table, key: Value, value: impl mlua::IntoLua) -> mlua:
     }
 }
 
-/// Normalizes an error to `CODE message` for the `err` field. Removes a leading `-`. A single word gets the
-/// code `ERR`.
+/// Normalizes an error to the form `CODE message` for the `err` field, and removes a leading `-`. The first
+/// word is taken as the code, unless it is the only word: then the code `ERR` is put before it.
 pub(crate) fn error_text(text: &[u8]) -> Vec<u8> {
     let text = text.strip_prefix(b"-").unwrap_or(text);
     let (code, rest) = match text.iter().position(|byte| *byte == b' ') {

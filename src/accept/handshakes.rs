@@ -97,7 +97,8 @@ fn log_failure(error: &io::Error, from: SocketAddr, log_limiter: &Mutex<LogLimit
         _ if error.kind() == io::ErrorKind::TimedOut => {
             format!("the handshake took longer than {} s", HANDSHAKE_TIMEOUT.as_secs())
         }
-        // Port probes and TCP health checks cause this constantly.
+        // Port scanners and TCP health checks constantly connect and disconnect without a handshake, so this
+        // case does not deserve a warning.
         _ if error.kind() == io::ErrorKind::UnexpectedEof => {
             return tracing::debug!(%from, "a connection was closed during its TLS handshake");
         }
@@ -116,7 +117,8 @@ async fn watch_certificates(node: &Node) {
         let config = node.config.load_full();
         let files = TlsFileState::of(&config);
         let is_new = node.tls.load().is_none_or(|credentials| credentials.files != files);
-        // Wait until the files are unchanged for one poll: they may still be being written.
+        // Load changed files only once two consecutive polls have found them in the same state, because
+        // another process may still be writing them. Do not retry files that have already failed to load.
         if is_new && previous.as_ref() == Some(&files) && rejected.as_ref() != Some(&files) {
             match TlsCredentials::read(&config) {
                 Ok(credentials) => {

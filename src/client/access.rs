@@ -20,14 +20,15 @@ use crate::worker::node::Node;
 /// The error for a command that may add data while the node [exceeds `max-data`](Node::is_over_limit).
 pub const MAX_DATA_EXCEEDED: &str = "OOM command not allowed when used data > 'max-data'.";
 
-/// Whether `command` is rejected because it may add data.
+/// Whether `command` must be rejected because it may add data and the node exceeds `max-data`.
 #[inline]
 pub fn is_rejected_by_max_data(node: &Node, command: &Command) -> bool {
     node.is_over_limit.load(Ordering::Relaxed) && command.flags.contains("denyoom")
 }
 
-/// The reason why a node that has not loaded the ACL users yet serves no clients. It reveals nothing that the
-/// unauthenticated `/healthz` does not.
+/// Explains to a client why this node has not loaded the ACL users yet, and therefore serves no requests. The
+/// text may be sent to unauthenticated clients, because `/healthz` reveals the same information without
+/// authentication.
 pub fn users_not_loaded_reason(node: &Node) -> String {
     if node.is_bootstrapped() {
         "this node has not loaded the ACL users yet: too few other nodes are reachable".into()
@@ -39,7 +40,7 @@ pub fn users_not_loaded_reason(node: &Node) -> String {
 /// Which checks the requests of a connection need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuthState {
-    /// The client has not authenticated, and may run only commands such as AUTH.
+    /// The client has not authenticated, and may run only commands such as `AUTH`.
     Unauthenticated,
     /// Each request is checked against the user's ACL rules.
     Restricted,
@@ -63,9 +64,9 @@ impl SessionSettings {
         }
     }
 
-    /// Whether the client may be sent `invalidation`. In broadcast mode (`BCAST`), an invalidation names a
-    /// key that the client may never have read, so it requires permission to read the key and to select its
-    /// database.
+    /// Whether the client may be sent `invalidation`, a message of client-side caching. In broadcast mode
+    /// (`BCAST`), an invalidation names a key that the client may never have read. To receive it, the
+    /// client's user must therefore have permission to read that key and to select the key's database.
     pub fn may_receive(&self, invalidation: &Invalidation) -> bool {
         let (Some(key), Some(db)) = (&invalidation.key, invalidation.broadcast_db) else { return true };
         self.auth_state == AuthState::Unrestricted
@@ -77,8 +78,9 @@ impl SessionSettings {
         table::resolve(request.args()).is_ok_and(|select| self.user.check(select, request.args()).is_ok())
     }
 
-    /// Whether the user may still use the selected database. As in Redis, a user that logs in after SELECT
-    /// inherits the database.
+    /// Whether the user may still use the selected database. The permission is checked only if this same user
+    /// ran the `SELECT`. As in Redis, a user that logs in on a connection after its `SELECT` may keep using
+    /// the selected database without that permission.
     fn may_use_database(&self) -> bool {
         self.db == 0 || self.selected_by != Some(self.user.id) || self.may_select(self.db)
     }
@@ -119,8 +121,8 @@ impl Session {
         Some(denial.into_error().into())
     }
 
-    /// Applies the current ACL users to this connection. Returns `false` if the connection must close: its
-    /// user was deleted, or may no longer use its database or its subscriptions.
+    /// Applies the current ACL users to this connection. Returns `false` if the connection must close because
+    /// its user was deleted, or may no longer use its database or its subscriptions.
     pub(super) fn refresh_user(&mut self, config: &Config) -> bool {
         let (users, settings) = (&self.connections.shared.users, &mut self.settings);
         if settings.auth_state == AuthState::Unauthenticated {

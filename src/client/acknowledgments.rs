@@ -1,4 +1,9 @@
 //! The [receipts](gyre_cluster::receipt) of a connection's writes, from which `WAIT` computes its reply.
+//!
+//! A *receipt* states how many nodes have acknowledged a write. While more acknowledgments may arrive, the
+//! receipt is *pending*, and names an entry in a *ledger*: the table in which the coordinating worker counts
+//! the acknowledgments of its recent writes. To *refresh* a receipt is to ask that worker for the current
+//! count.
 
 use std::collections::BTreeSet;
 
@@ -9,20 +14,22 @@ use tokio::sync::oneshot;
 
 use crate::worker::node::Node;
 
-/// The number of pending receipts that are stored separately. Each further one is merged with the latest
-/// receipt of its ledger, and then also covers the writes that other connections made in between.
+/// Up to this many pending receipts are stored separately. Each further receipt is merged with the latest
+/// stored receipt of the same ledger, if there is one. The merged receipt names a range of ledger entries, so
+/// it also covers the writes that other connections made between the two writes.
 const SEPARATE_RECEIPTS_MAX: usize = 64;
-/// The maximum number of pending receipts. When a receipt of yet another ledger arrives, the oldest receipt
-/// is evicted, and its acknowledgment count becomes final.
+/// The maximum number of pending receipts. If a receipt arrives at this limit and cannot be merged, the
+/// oldest receipt is evicted: its acknowledgment count is kept, but can no longer be refreshed.
 const RECEIPTS_MAX: usize = 256;
 
-/// A bounded set of receipts. Its [count](Self::count) never exceeds that of any receipt that was added.
+/// A set of receipts that takes bounded memory. Merging and evicting receipts never makes the set's
+/// [count](Self::count) overstate how many nodes have acknowledged any of the writes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Acknowledgments {
     /// The lowest acknowledgment count among the receipts that can no longer be refreshed.
     final_count: Option<u8>,
-    /// Receipts whose count may still rise, oldest first. A single receipt, as for a transaction, needs no
-    /// allocation.
+    /// Receipts whose count may still rise, oldest first. One receipt is stored inline, so a set with a
+    /// single receipt, such as that of a transaction, needs no allocation.
     pending: SmallVec<[Receipt; 1]>,
 }
 
@@ -47,7 +54,8 @@ impl Acknowledgments {
         self.final_count = Some(self.final_count.map_or(acked, |final_count| final_count.min(acked)));
     }
 
-    /// Receipts that together cover all writes.
+    /// The pending receipts, preceded by one receipt with `final_count`, if that is set. Together they cover
+    /// all writes that were added.
     pub fn receipts(&self) -> impl Iterator<Item = Receipt> {
         self.final_count.map(Receipt::finalized).into_iter().chain(self.pending.iter().copied())
     }
@@ -73,14 +81,14 @@ impl Acknowledgments {
         refreshed.receipts().for_each(|receipt| self.add(receipt));
     }
 
-    /// Refreshes the receipts on `worker` of this node, which must own their ledger. Returns `None` if there
-    /// is no such worker.
+    /// Returns a refreshed copy of the receipts. All pending receipts must belong to the ledger of this
+    /// node's worker number `worker`, which does the refresh. Returns `None` if there is no such worker.
     pub async fn refresh_on(&self, node: &Node, worker: u16) -> Option<Acknowledgments> {
         let (receipts, (sender, refreshed)) = (Vec::from_iter(self.receipts()), oneshot::channel());
         node.on_worker(worker.into(), move |worker| {
             let refreshed = worker
                 .inspect(|core| receipts.iter().map(|&receipt| core.refresh_receipt(receipt)).collect());
-            // The WAIT may have timed out.
+            // The receiver is gone if the `WAIT` command has timed out.
             let _ = sender.send(refreshed);
         });
         refreshed.await.ok()

@@ -1,7 +1,8 @@
 //! Batches consecutive pipelined writes to the same collection into one read-modify-write.
 //!
-//! The commands must take effect in order, so if they were sent separately, each would have to wait for the
-//! previous one. As one read-modify-write they stay in order on any primary, and cost one round trip.
+//! The commands must take effect in order. If they were sent to the key's primary separately, each would
+//! therefore have to wait for the reply to the previous one. Combined into one read-modify-write, they stay
+//! in order whichever node acts as the primary, and cost only one round trip.
 
 use gyre_cluster::message::Levels;
 use gyre_cluster::rmw::{Rmw, put_command};
@@ -13,7 +14,7 @@ use crate::client::render::ReplyShape;
 use crate::client::session::{Dispatch, Session};
 use crate::worker::Tick;
 
-/// A batch of this size accepts no further commands.
+/// A batch accepts no further commands once its encoded commands have reached this size.
 const BATCH_BYTES_MAX: usize = 16 << 10;
 
 /// Commands that have entered the session's pipeline, but have not been passed to the coordinator yet.
@@ -23,14 +24,18 @@ pub struct CommandBatch {
     /// The key's position on the ring.
     position: u64,
     levels: Levels,
-    /// The sequence number of the first command.
+    /// The sequence number of the first command in the session's pipeline, which numbers commands
+    /// consecutively.
     first_sequence: u32,
+    /// The number of commands in the batch.
     count: u16,
+    /// The commands, encoded by [`put_command`].
     commands: Vec<u8>,
 }
 
-/// The fast path for a command that writes one collection: adds it to the current batch, or starts a new
-/// batch.
+/// Adds a command that writes one collection to the current batch, or starts a new batch with it. This is the
+/// [fast path](crate::client::fast_path) of such commands: it runs directly in the event loop, without a
+/// task.
 pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let (db, levels) = (session.settings.db, session.settings.levels);
     let (key, next_sequence) = (args.arg(1), session.pipeline.next_sequence());
@@ -73,8 +78,8 @@ impl Session {
         tick.core.read_modify_write(tick.shell, tick.now, self.tag(first_sequence), key, &rmw, levels);
     }
 
-    /// Removes the in-flight batch that starts at `first_sequence`, and returns its number of commands: 1 if
-    /// the operation was a single command.
+    /// Removes the in-flight batch that starts at `first_sequence`, and returns its number of commands. Only
+    /// batches of several commands are recorded, so the result is 1 if there is no such entry.
     pub(super) fn take_batch_size(&mut self, first_sequence: u32) -> u16 {
         let index = self.batches_in_flight.iter().position(|&(start, _)| start == first_sequence);
         index.map_or(1, |index| self.batches_in_flight.swap_remove(index).1)

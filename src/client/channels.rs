@@ -1,9 +1,11 @@
 //! Pub/sub: connects the subscription table, [`PubSubRouter`](gyre_cluster::pubsub::PubSubRouter), to
 //! clients, peers and workers.
 //!
-//! A published message goes to one replica of its channel, which forwards it to each node that has
-//! subscribers. On that node, each worker with subscribers receives the message once, encoded in RESP3, and
-//! writes it to their connections.
+//! A channel name hashes to a slot like a key, and the replicas of that slot are the channel's *replicas*.
+//! Each node *announces* to them how many subscribers of the channel it has. A published message goes to one
+//! replica of its channel, which forwards it to each node that has subscribers. On such a node, each worker
+//! with subscribers receives the message once, encoded in RESP3, and writes it to the subscribers'
+//! connections.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -34,14 +36,16 @@ use crate::config::Config;
 use crate::worker::backpressure::LARGE_REQUEST_BYTES;
 use crate::worker::{Tick, Worker};
 
-/// Publishers wait while more than this many bytes are queued between workers.
+/// Publishers wait while the [`DeliveryQueues`] of all workers together hold more than this many bytes.
 const QUEUED_BYTES_HIGH: usize = 16 << 20;
-/// Above this many queued bytes, messages are dropped. This limits messages from other nodes, which cannot
-/// wait.
+/// A message is dropped if it would make the [`DeliveryQueues`] exceed this many bytes. This limit is needed
+/// for messages that arrive from other nodes, because their publishers cannot be made to wait.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
-/// A worker delivers about this many bytes to its clients before it flushes their sockets.
+/// In one iteration of its event loop, a worker delivers about this many bytes to its clients, and then
+/// flushes their sockets.
 const DELIVERY_BYTES_PER_TICK: usize = 1 << 20;
-/// The overhead that is counted for each message, in addition to its length.
+/// An allowance for the framing and bookkeeping of a message. It is added to the message's length wherever
+/// the message's size is estimated.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 /// The interval at which a waiting publisher checks the queues again.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -49,6 +53,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// One queue per worker, with the messages that are waiting for delivery to its clients.
 pub struct DeliveryQueues {
     queues: Vec<Mutex<Queue>>,
+    /// The total size of the deliveries in all queues.
     bytes: AtomicUsize,
     /// The number of messages that were dropped because the queue to a peer or a worker was full.
     dropped: AtomicU64,
@@ -90,7 +95,8 @@ impl DeliveryQueues {
         self.bytes.load(Ordering::Relaxed) > QUEUED_BYTES_HIGH
     }
 
-    /// Whether [`DeliveryQueues::push`] may accept a message of `bytes` now.
+    /// Whether the queues currently have room for a message of `bytes` bytes. [`DeliveryQueues::push`] can
+    /// still drop the message, because other threads may fill the queues first.
     fn has_capacity(&self, bytes: usize) -> bool {
         let queued = self.bytes.load(Ordering::Relaxed);
         queued == 0 || queued + bytes <= QUEUED_BYTES_MAX
@@ -174,8 +180,9 @@ pub async fn receiver_count(
     }
 }
 
-/// The node to query about channel `name`. `None` means this node: it is a replica of the channel, or no
-/// replica is alive.
+/// A live replica of the channel `name`, to which requests about that channel should be sent. Returns `None`
+/// if this node should handle them itself, because it is one of the channel's replicas or because no replica
+/// is alive.
 fn replica_to_query(worker: &Rc<Worker>, shared: &SharedState, name: &[u8]) -> Option<NodeId> {
     let replicas = shared.channels.lock().replicas(name).to_vec();
     if replicas.contains(&worker.node().id) {
@@ -208,15 +215,16 @@ pub fn publish_now(
     Some(clients as u64)
 }
 
-/// Sends a message to all subscribers in the cluster, and returns their number.
+/// Sends a message to all subscribers in the cluster, and returns the number of subscribers.
 async fn fan_out(
     worker: &Rc<Worker>,
     shared: &Arc<SharedState>,
     (kind, channel): (SubscriptionKind, &[u8]),
     message: &[u8],
 ) -> u64 {
-    // Wait as a large request does, whatever the message's size. Small requests tolerate a much longer queue
-    // to a peer, so publishers do not stall them.
+    // Whatever the message's size, wait for room in the send queues to peers as if it were a large request.
+    // Large requests start to wait at a much shorter queue than small requests do, so publishers cannot fill
+    // a queue to the point where small requests, such as ordinary reads and writes, have to wait.
     worker.wait_for_send_capacity(LARGE_REQUEST_BYTES).await;
     let Recipients { clients, nodes, local } = shared.channels.lock().recipients(kind, channel);
     deliver(worker, shared, local, (kind, channel), message);
@@ -231,8 +239,9 @@ async fn fan_out(
     clients as u64
 }
 
-/// Whether the message is sent to peers in chunks. Shorter messages can overtake it on a link, so the
-/// publisher's next message must wait until it has arrived.
+/// Whether the message is so long that it is sent to peers in chunks. Shorter messages can overtake a chunked
+/// message on a link. To keep a publisher's messages in order, the publisher must therefore wait until the
+/// peers have acknowledged the chunked message.
 fn is_chunked(channel: &[u8], message: &[u8]) -> bool {
     FrameWriter::needs_chunks(channel.len() + message.len() + MESSAGE_OVERHEAD_BYTES)
 }
@@ -250,7 +259,7 @@ fn send(tick: &mut Tick<'_>, shared: &SharedState, nodes: &[NodeId], request: &P
     }
 }
 
-/// Sends `request` to `nodes`, and returns the responses of those that are alive.
+/// Sends `request` to `nodes`, and returns their responses. Nodes that do not respond are left out.
 pub async fn query_nodes(
     worker: &Rc<Worker>,
     nodes: Vec<NodeId>,
@@ -309,7 +318,8 @@ fn deliver(
     message: &[u8],
 ) {
     for SubscriberGroup { pattern, subscribers } in subscriber_groups {
-        // Each pattern needs its own encoded copy. Skip the encoding if the copy would be dropped anyway.
+        // The encoded message includes the matching pattern, so each group of subscribers needs its own copy.
+        // Skip the encoding if the queues are so full that the copy would be dropped anyway.
         if !shared.delivery_queues.has_capacity(channel.len() + message.len()) {
             shared.delivery_queues.count_dropped();
             continue;
@@ -347,8 +357,9 @@ pub fn subscription_reply(event: &str, name: Option<&[u8]>, subscriptions: usize
     Reply::Push(vec![Reply::bulk(event), name.map_or(Reply::Null, Reply::bulk), Reply::count(subscriptions)])
 }
 
-/// Sends a change in this worker's subscriber count for `name` to the nodes that track it, and returns those
-/// nodes.
+/// Announces that the number of this worker's subscribers of the channel or pattern `name` has changed by
+/// `change`. The announcement goes to the channel's replicas or, for a pattern, to all peers. Returns the
+/// nodes to which it was addressed.
 pub fn announce_subscription_change(
     tick: &mut Tick<'_>,
     shared: &SharedState,
@@ -361,8 +372,9 @@ pub fn announce_subscription_change(
     for node in &targets {
         let message = Message::PubSub { request: RequestId::NONE, bytes: &bytes };
         if !tick.shell.send(*node, &message) {
-            // The peer must not miss a change. If a link exists, its queue is full, so close it: all
-            // subscriptions are resent after the reconnect.
+            // The peer must not miss a change. Sending fails if there is no link to the peer, or if the
+            // link's queue is full. In the second case, close the link. In both cases, all subscriptions are
+            // announced again once a new link is established.
             tick.shell.outboxes.close(*node);
         }
     }
@@ -417,7 +429,9 @@ impl Connections {
         });
     }
 
-    /// Adopts the current ring. If it has changed, resends all subscriptions of this worker to every peer.
+    /// Checks whether the ring has changed since this worker last announced its subscriptions. If so, makes
+    /// the subscription table route by the new ring, and announces all subscriptions of this worker to every
+    /// peer again.
     pub fn sync_with_ring(&self, tick: &mut Tick<'_>) {
         let node = tick.node;
         let topology = node.topology.load();
@@ -439,7 +453,8 @@ impl Connections {
     }
 
     /// Waits until `nodes` have applied this worker's subscription announcements. Also waits for the peers
-    /// that may still route by their state from before the last ring change.
+    /// that have not yet confirmed the announcements that followed the last ring change, because those peers
+    /// may still route messages by outdated subscriptions.
     pub async fn confirm_subscriptions(&self, worker: &Rc<Worker>, mut nodes: BTreeSet<NodeId>) {
         nodes.extend(self.unconfirmed_peers.borrow().iter());
         if !nodes.is_empty() {

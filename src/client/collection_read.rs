@@ -1,6 +1,7 @@
-//! The fast path for commands that only read one collection. Like [`GET`](super::fast_path::get), they call
-//! the coordinator directly, and then run on the record that it returns. A task is spawned only for a large
-//! collection that is not in memory.
+//! The fast path for commands that only read one collection. Like [`GET`](super::fast_path::get), such a
+//! command calls the coordinator directly instead of running in its own async task, and computes its reply
+//! from the record that the coordinator returns. A task is spawned only for a large collection that is not in
+//! memory.
 
 use std::rc::Rc;
 
@@ -18,15 +19,18 @@ use crate::client::render::{ReplyShape, write_collection_reply};
 use crate::client::session::{Dispatch, Session};
 use crate::worker::Tick;
 
-/// A command that is waiting for its record, with the session's settings from when it started.
+/// A command that is waiting for its record, with the database and consistency levels that the session had
+/// when the command started.
 pub struct CollectionRead {
+    /// The command's position in the connection's pipeline.
     sequence: u32,
     db: u8,
     levels: Levels,
     arguments: Arguments,
 }
 
-/// Starts a command that only reads one collection.
+/// Starts a command that only reads one collection. Returns [`Dispatch::Blocked`] if the command must first
+/// wait for earlier commands of the same connection.
 pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let (db, levels) = (session.settings.db, session.settings.levels);
     let key = KeyRef::new(db, args.arg(1)).with_projection(Projection::WholeIfReady);
@@ -76,6 +80,7 @@ impl Session {
         }
     }
 
+    /// Runs the command again as an async task, which can wait for a large collection to be loaded from disk.
     fn run_as_task(
         &self,
         CollectionRead { sequence, db, levels, arguments }: CollectionRead,

@@ -1,5 +1,5 @@
-//! One client connection on its worker: the session, the socket's write half, and the task that reads
-//! requests.
+//! One client connection on its worker: the session (its protocol state), the socket's write half, and the
+//! task that reads requests.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -71,8 +71,9 @@ impl Connection {
         self.is_closed() || self.session.borrow().has_input_ended()
     }
 
-    /// Keeps reading from the socket for as long as the result is held, even while later requests cannot
-    /// start: only a read reveals that the client has disconnected.
+    /// Makes the read task keep reading from the socket for as long as the caller holds the returned value,
+    /// even if the requests that it reads cannot start yet. That is necessary because only a read reveals
+    /// that the client has disconnected.
     pub fn watch_for_disconnect(&self) -> Rc<()> {
         self.wake_reader();
         Rc::clone(&self.session.borrow().disconnect_watchers)
@@ -96,7 +97,8 @@ impl Connection {
     }
 
     /// Sends as much as the socket accepts, and returns `false` if output remains. Closes the connection if
-    /// it has finished, has failed, or exceeds its output buffer limit.
+    /// the session has finished and all its replies are sent, if the socket has failed, or if the unsent
+    /// output exceeds `client-output-buffer-limit`.
     fn send(&self, worker: &Worker) -> bool {
         let mut session = self.session.borrow_mut();
         let has_more = session.pipeline.refill_output();
@@ -150,7 +152,8 @@ impl Connection {
         }
     }
 
-    /// Publishes the current buffer sizes for CLIENT LIST.
+    /// Copies the current buffer sizes to the connection's entry in the client registry, where CLIENT LIST
+    /// reads them.
     pub fn record_buffer_sizes(&self) {
         let Session { buffer, pipeline, entry, settings, .. } = &*self.session.borrow();
         let queued_bytes = pipeline.unsent_bytes() - pipeline.out.len();
@@ -167,7 +170,7 @@ impl Connection {
     /// Whether the read task should read more from the client now.
     pub fn accepts_input(&self, config: &Config) -> bool {
         let session = self.session.borrow();
-        // Input from an unauthenticated client is not buffered ahead.
+        // While a request of an unauthenticated client is waiting to start, no further input is buffered.
         let is_unauthenticated = session.settings.auth_state == AuthState::Unauthenticated;
         session.accepts_input(if is_unauthenticated { 0 } else { config.client_query_buffer_limit })
     }
@@ -199,7 +202,9 @@ pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut reader: S
             continue;
         }
         if !wait_for_memory(&worker, &connection).await {
-            // A stalled client may be blocked in sending, and would never read the error.
+            // If the client's earlier requests are still waiting to start, the client may be blocked in
+            // sending more, and would never read the out-of-memory error. Close the connection at once in
+            // that case.
             if connection.session.borrow().is_stalled() {
                 connection.close();
             }

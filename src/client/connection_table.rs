@@ -1,15 +1,17 @@
-//! A worker's table of connections. A connection's index in the table is part of the tag that routes an
-//! operation's outcome back to it.
+//! A worker's table of connections. When a connection starts an operation on the coordinator, it tags the
+//! operation with its own index in this table and the sequence number of the command. The tag routes the
+//! operation's outcome back to that command.
 //!
-//! An outcome may arrive after its connection has closed and another one has reused the index. Sequence
-//! numbers therefore continue from one connection to the next, so that a late outcome never matches a newer
-//! command.
+//! An outcome may arrive after its connection has closed and another one has reused the index. The new
+//! connection therefore continues the sequence numbers of the old one, so that a late outcome never matches a
+//! command of the new connection.
 
 use std::rc::Rc;
 
 use slab::Slab;
 
-/// Entries by index. For each index, the table also stores the first sequence number of its next entry.
+/// Connections (of type `T`) by index. For each index, the table also stores the sequence number at which the
+/// next connection with that index starts.
 pub struct ConnectionTable<T> {
     entries: Slab<Rc<T>>,
     first_sequences: Vec<u32>,
@@ -22,7 +24,8 @@ impl<T> Default for ConnectionTable<T> {
 }
 
 impl<T> ConnectionTable<T> {
-    /// Adds the entry that `build` creates from a free index and the first sequence number to use with it.
+    /// Adds the entry that `build` returns. `build` receives a free index, and the sequence number for the
+    /// new connection's first command.
     pub fn add(&mut self, build: impl FnOnce(u32, u32) -> T) -> Rc<T> {
         let entry = self.entries.vacant_entry();
         let index = entry.key();
@@ -37,7 +40,8 @@ impl<T> ConnectionTable<T> {
         self.entries.get(index as usize).map(Rc::clone)
     }
 
-    /// Frees `index` if `value` is its current entry. The next entry at that index starts at `next_sequence`.
+    /// Frees `index` if `value` is its current entry. The next entry at that index numbers its commands from
+    /// `next_sequence`.
     pub fn remove(&mut self, index: u32, value: &T, next_sequence: u32) {
         let index = index as usize;
         if self.entries.get(index).is_some_and(|current| std::ptr::eq(&**current, value)) {

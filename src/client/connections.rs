@@ -1,4 +1,5 @@
-//! The client connections of one worker, and the lists of those that must be flushed or resumed.
+//! The client connections of one worker, and the lists of those that have output to flush or a waiting
+//! request to resume.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -49,20 +50,22 @@ pub struct Connections {
     table: RefCell<ConnectionTable<Connection>>,
     /// Indexes of the connections that have output to flush.
     dirty: RefCell<Vec<u32>>,
-    /// Indexes of the connections whose next request was stalled and should be tried again.
+    /// Indexes of the connections whose next request could not start earlier, and should now be tried again.
     resumable: RefCell<Vec<u32>>,
     pub http: HttpState,
     /// Transactions that are queued for the next group commit.
     pub transaction_groups: TransactionGroups,
     /// The Lua interpreters that run scripts.
     pub interpreters: Interpreters,
-    /// The function libraries, cached from their last use.
+    /// The libraries of `FUNCTION LOAD`, as this worker last read them.
     pub libraries: RefCell<Rc<Libraries>>,
     /// Rate-limits the warning about HTTP requests on the RESP port.
     pub http_warning_limiter: RefCell<LogLimiter>,
-    /// The ring epoch for which this worker's subscriptions were last sent to its peers.
+    /// The epoch of the ring at the time when this worker last sent its clients' pub/sub subscriptions to its
+    /// peers.
     pub(super) announced_epoch: Cell<u64>,
-    /// Peers that were resent all subscriptions, and have not confirmed them yet.
+    /// The peers to which this worker has sent all its subscriptions again, and which have not yet confirmed
+    /// that they have applied them.
     pub(super) unconfirmed_peers: RefCell<BTreeSet<NodeId>>,
     /// Indexes of the connections whose next request waits for capacity in the queues to peers, in FIFO
     /// order.
@@ -93,7 +96,8 @@ impl Connections {
         self.table.borrow().get(index)
     }
 
-    /// The connection that `handle` identifies, unless it has been removed.
+    /// The connection that `handle` identifies, unless it has been removed. A handle combines the worker's
+    /// index, the connection's index in `table`, and the ID that `CLIENT ID` returns.
     fn by_handle(&self, handle: ClientId) -> Option<Rc<Connection>> {
         let (_, index, client) = tracking::unpack_handle(handle);
         self.get(index).filter(|connection| connection.session.borrow().settings.id == client)
@@ -119,9 +123,9 @@ impl Connections {
         self.mark_dirty(connection);
     }
 
-    /// Delivers the reply of command `sequence`, which ran as a task, to the connection at `index`.
-    /// `invalidations` are sent after the reply: they name keys that the command has read but the client must
-    /// not cache.
+    /// Delivers the reply of a command that ran as a task to the connection at `index`. `sequence` is the
+    /// command's sequence number on that connection. `invalidations` are sent after the reply: they name keys
+    /// that the command has read but that the client must not keep in its client-side cache.
     pub fn complete_reply(
         &self,
         worker: &Rc<Worker>,
@@ -137,8 +141,8 @@ impl Connections {
         });
     }
 
-    /// Schedules `connection` to be flushed after one of its commands has completed, and resumes it if it is
-    /// stalled.
+    /// Schedules `connection` to be flushed after one of its commands has completed. If its next request is
+    /// waiting, also schedules another attempt to start that request.
     fn after_completion(&self, connection: &Connection) {
         self.mark_dirty(connection);
         if connection.session.borrow().is_stalled() {
@@ -158,9 +162,10 @@ impl Connections {
         }
     }
 
-    /// Sends the invalidations that were just written for `connection`, or closes it if they exceed the
-    /// memory budget. They can neither wait nor be dropped, and a client discards its cache when its
-    /// connection closes.
+    /// Schedules a flush of the invalidations that were just added to the output of `connection`, or closes
+    /// the connection if its unread output exceeds the memory budget. Delaying or dropping an invalidation
+    /// would leave a stale entry in the client's cache. Closing is safe, because a client discards its cache
+    /// when its connection closes.
     fn flush_invalidations(&self, connection: &Connection, session: &mut Session) {
         if session.pipeline.is_over_budget() {
             tracing::warn!(
@@ -202,8 +207,8 @@ impl Connections {
         Ok(())
     }
 
-    /// Writes a RESP3-encoded pub/sub message to the subscriber `handle`. It is sent at the end of the
-    /// event-loop iteration.
+    /// Writes a RESP3-encoded pub/sub message to the subscriber `handle`. The message is sent at the end of
+    /// the event-loop iteration.
     pub(super) fn deliver_message(
         &self,
         handle: ClientId,

@@ -17,7 +17,8 @@ use crate::client::table::Command;
 use crate::worker::Tick;
 use crate::worker::shell::LocalReadResult;
 
-/// A session's next request, which a fast-path handler either starts or reports as blocked.
+/// A session's next request. A fast-path handler either starts it, or returns `Dispatch::Blocked` if it must
+/// wait for earlier commands of the connection.
 pub struct FastPathRequest<'r, 't> {
     pub session: &'r mut Session,
     pub command: &'static Command,
@@ -90,7 +91,7 @@ impl FastPathRequest<'_, '_> {
         self.rmw(Access::Add, &Rmw::Add { delta })
     }
 
-    /// Starts a read-modify-write of the key whose reply is an integer.
+    /// Starts `rmw` on the request's key. The reply of `rmw` must be an integer.
     fn rmw(self, access: Access, rmw: &Rmw<'_>) -> Dispatch {
         let FastPathRequest { session, command, args, tick } = self;
         let key = KeyRef::new(session.settings.db, args.arg(1));

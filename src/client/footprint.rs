@@ -1,8 +1,9 @@
 //! Memory accounting for commands and transactions, against the node's
 //! [budget](super::shared::SharedState::request_memory).
 //!
-//! A command whose memory is not proportional to its request counts it in a [`Footprint`] while it builds its
-//! result. `docs/limits.md` states the rules.
+//! Some commands, such as `MGET` or `KEYS`, can need far more memory than the size of their request suggests.
+//! Such a command counts its memory in a [`Footprint`] while it builds its result. `docs/limits.md` states
+//! the rules.
 
 use std::cell::RefCell;
 
@@ -15,11 +16,11 @@ use crate::client::commands::{CommandContext, CommandError};
 pub const OUT_OF_MEMORY: &str = "OOM the request needs more memory than the node has left for requests in progress, and \
                                  nothing was written: split it, retry later, or raise 'memory'";
 
-/// The overhead of a read set entry, in addition to the key's name and record.
+/// The memory that is counted for each key that is read, in addition to the key's name and record.
 const READ_ENTRY_BYTES: usize = 256;
-/// The part of a key name beyond this length counts [`LONG_NAME_COST_FACTOR`] more times. A commit copies a
-/// name into its messages, intents, rows, index blocks and hints, and unlike a long value, all of that
-/// happens on the event loop.
+/// Each byte of a key name beyond this length is charged an extra [`LONG_NAME_COST_FACTOR`] bytes. The reason
+/// is that a commit copies the name many times: into messages, intents, rows, RocksDB index blocks and hints.
+/// All of those copies are made on the event loop, which is not the case for a long value.
 const SHORT_NAME_BYTES: usize = 1 << 10;
 const LONG_NAME_COST_FACTOR: usize = 32;
 
@@ -29,20 +30,22 @@ pub struct Footprint(RefCell<Usage>);
 
 #[derive(Default)]
 struct Usage {
-    /// Created on first use, so that small requests never touch the budget, which threads share.
+    /// The share of the budget that is held. It is created only once the charge exceeds [`UNCOUNTED_BYTES`],
+    /// so that small requests never access the budget, which all threads share.
     reservation: Option<Reservation>,
-    /// Records that were read, except for `cached_bytes`.
+    /// The size of the keys and records that were read, excluding the records in `cached_bytes`.
     read_bytes: usize,
-    /// Collections that were read and are presumably shared with the row cache.
+    /// The size of the collections that were read and presumably share their memory with the row cache. They
+    /// are not charged to the budget.
     cached_bytes: usize,
-    /// Replies, writes and messages.
+    /// The total size of the values that were produced: replies, writes and published messages.
     produced_bytes: usize,
-    /// The largest single value among `produced_bytes`.
+    /// The size of the largest single value that is included in `produced_bytes`.
     largest_bytes: usize,
 }
 
 impl Footprint {
-    /// Counts a value of `bytes` that is returned, written or published.
+    /// Counts a value of size `bytes` that is returned, written or published.
     ///
     /// # Errors
     /// The budget is exhausted. The transaction of `cx`, if there is one, is aborted.
@@ -59,9 +62,11 @@ impl Footprint {
         usage.reserve(cx)
     }
 
-    /// The footprint of a value of `value_bytes` that is expanded from only `source_bytes`: a sparse string
-    /// or a compressed payload. The difference never gets the largest value's discount (see
-    /// [`Usage::charged_bytes`]), because a small request must not be able to allocate that much.
+    /// The footprint for expanding `source_bytes` of stored data into a value of `value_bytes`, as happens
+    /// with a compressed payload or with a sparse string (one whose runs of zeros are not stored). The added
+    /// bytes always count twice, although [`Usage::charged_bytes`] normally counts the largest value only
+    /// once. That discount does not apply here, because a small request must not be able to allocate so much
+    /// memory.
     ///
     /// # Errors
     /// As [`Footprint::add_value`].
@@ -75,8 +80,8 @@ impl Footprint {
         Ok(footprint)
     }
 
-    /// Stops counting values of `bytes` that were dropped. Their share of the reservation is kept for later
-    /// values.
+    /// Stops counting dropped values with a total size of `bytes`. The memory that was reserved for them
+    /// stays reserved, for values that are added later.
     pub fn remove_values(&self, bytes: usize) {
         let usage = &mut *self.0.borrow_mut();
         usage.produced_bytes = usage.produced_bytes.saturating_sub(bytes);
@@ -109,9 +114,10 @@ impl Footprint {
 }
 
 impl Usage {
-    /// The size of the reservation. A produced value counts twice, because sending or committing it copies
-    /// it. But the largest value counts once, and only the larger of the read and produced totals is charged,
-    /// so that a command can still move a value of `proto-max-bulk-len` from one key to another.
+    /// The number of bytes to reserve from the budget. A produced value counts twice, because it is copied
+    /// when it is sent or committed. Two concessions let a command move a value of `proto-max-bulk-len` bytes
+    /// from one key to another within the budget: the largest produced value counts only once, and the charge
+    /// is the greater of the read total and the produced total, rather than their sum.
     fn charged_bytes(&self) -> usize {
         let copies = self.produced_bytes.saturating_sub(self.largest_bytes);
         self.read_bytes.max(self.produced_bytes.saturating_add(copies))

@@ -1,5 +1,5 @@
-//! The node's health: whether it can serve every key, and why. `gyre status`, `/healthz`, `INFO` and
-//! `/metrics` all report this state.
+//! The node's health: whether it can serve every key, and if it cannot, why not. `gyre status`, `/healthz`,
+//! `INFO` and `/metrics` all report this state.
 
 use std::sync::atomic::Ordering;
 
@@ -14,7 +14,8 @@ pub enum HealthState {
     Ok,
     /// The cluster has not bootstrapped yet.
     Bootstrapping,
-    /// The node has started, but has not yet compared its clock with its peers or loaded the ACL users.
+    /// The node has started, but has not yet compared its clock with its peers' clocks, or has not yet loaded
+    /// the ACL users.
     Starting,
     /// Some slots lack a majority of replicas that respond and accept writes.
     Unavailable,
@@ -49,9 +50,10 @@ pub struct Health {
     pub state: HealthState,
     /// The reason for `state`, as a sentence without a final period.
     pub reason: String,
-    /// Set if stopping a node now could leave some key unavailable at QUORUM.
+    /// If stopping one of the cluster's nodes now could leave some key unavailable at QUORUM, the reason why.
+    /// `None` if it is safe to stop any one node.
     pub cannot_stop_reason: Option<String>,
-    /// The numbers of slots with a quorum and with redundancy.
+    /// How many slots have a quorum, and how many would still have one if another replica failed.
     pub coverage: Coverage,
 }
 
@@ -62,8 +64,9 @@ struct HealthInputs {
     bootstrap_wait_reason: Option<String>,
     /// The error that the store has failed with.
     store_failure: Option<String>,
+    /// Whether the node has compared its clock with its peers' clocks, and may therefore assign versions.
     is_clock_trusted: bool,
-    /// The node has not loaded the ACL users yet.
+    /// Whether the node has yet to load the ACL users.
     lacks_users: bool,
     coverage: Coverage,
     /// Addresses of the members that are down or unresponsive.

@@ -2,7 +2,7 @@
 //!
 //! Events are derived by reading each key before and after the command, so they describe actual changes,
 //! whatever the command's reply. If two commands change a key concurrently, each may also report the other's
-//! change. A key's primary publishes its expiry.
+//! change. The `expired` event of a key is published by the key's primary.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -25,10 +25,11 @@ use crate::config::KeyEvents;
 use crate::worker::Worker;
 use crate::worker::tick::blocking;
 
-/// The interval at which the expiry index is polled. It is short enough to see an expired key before the
-/// expiry sweeper removes it.
+/// The interval at which the store's index of expiry times is polled. It is short enough to find an expired
+/// key before the expiry sweeper removes it.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The interval while neither notifications nor client-side caching need expiry events.
+/// The interval at which to check whether polling has become necessary, while neither keyspace notifications
+/// nor client-side caching need to learn of expired keys.
 const EXPIRY_POLL_INTERVAL_IDLE: Duration = Duration::from_secs(1);
 /// The event for a new consumer in a stream's consumer group.
 const CREATE_CONSUMER_EVENT: &str = "xgroup-createconsumer";
@@ -40,6 +41,7 @@ const EXPIRED_BATCH_MAX: usize = 1_000;
 pub struct WrittenKey {
     db: u8,
     key: Vec<u8>,
+    /// The class of the event, as a letter of `notify-keyspace-events`, such as `l` for lists.
     class: char,
     /// The name of the event that is published if the key changes.
     event: String,
@@ -203,8 +205,9 @@ async fn publish_event(worker: &Rc<Worker>, shared: &Arc<SharedState>, channel: 
     let _ = channels::publish(worker, shared, (SubscriptionKind::Channel, channel), message).await;
 }
 
-/// Polls for expired keys for as long as the node runs. Publishes their events, and records them in the
-/// store's change log, so that client-side cache entries are invalidated.
+/// Polls for expired keys for as long as the node runs, and publishes their `expired` events. Also adds the
+/// keys to the store's change log (its list of recently changed keys), so that clients that have cached them
+/// receive invalidations.
 pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>) {
     let mut checked_until = worker.now().wall;
     loop {
@@ -219,7 +222,8 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>) {
         }
         while let Some(cursor) = next {
             let store = Arc::clone(&worker.node().store);
-            // Storage errors are reported elsewhere.
+            // A storage error just ends this poll. It is not logged here, because other parts of the node
+            // report storage errors.
             let (keys, next_cursor) =
                 blocking(move || expired_keys(&store, cursor, now)).await.unwrap_or_default();
             next = next_cursor;
@@ -263,7 +267,7 @@ fn expired_keys(
     for entry in entries {
         let record =
             store.read(KeyRef::new(entry.db, &entry.key).with_projection(Projection::NO_ELEMENTS))?;
-        // The key may have been written or deleted since.
+        // The index entry is obsolete if the key was overwritten or deleted after this expiry time was set.
         let current = match entry.cell {
             Cell::Register => record.register().map(|register| register.version),
             Cell::Element { id: ElementId::EXPIRY } => {

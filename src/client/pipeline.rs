@@ -1,9 +1,10 @@
 //! Keeps a connection's replies in request order, although its commands may complete in any order.
 //!
 //! A connection may have many commands in flight, as long as the client cannot observe the concurrency:
-//! commands on the same key wait for each other unless their order cannot matter ([`Access::allows_after`]),
-//! and commands on several keys or on none run alone. A pipeline therefore gets the parallelism of the
-//! cluster and the semantics of a single server.
+//! commands on the same key wait for each other unless their order cannot matter
+//! ([`Access::may_overlap_with`]), and a command that names several keys or no key runs alone on its
+//! connection. Pipelined commands therefore run in parallel across the cluster, but behave as if a single
+//! server had run them in order.
 
 use std::collections::VecDeque;
 
@@ -18,35 +19,37 @@ use crate::client::table::Command;
 
 /// The maximum number of commands in flight on one connection.
 pub const IN_FLIGHT_MAX: usize = 256;
-/// No further command starts while the unsent replies, plus the expected replies of commands in flight, reach
-/// this size. A client that sends all its requests before it reads therefore uses memory for its requests,
-/// but not for all their replies.
+/// No further command starts while the unsent replies and the expected replies of the commands in flight
+/// together have at least this size. If a client sends all its requests before it reads any reply, the node
+/// therefore buffers the requests, but not all of their replies.
 const REPLY_BYTES_MAX: usize = 4 << 20;
-/// The minimum expected size of a reply. A reply of unknown size is expected to be as large as recent ones.
+/// A reply of unknown size is expected to be as large as recent ones, but at least this large.
 const EXPECTED_BYTES_MIN: usize = 64 << 10;
-/// The minimum expected size of a reply that is read from disk, where long strings are. It limits a
-/// connection to as many concurrent disk reads as a worker has threads for.
+/// The minimum expected size of a reply whose value must be read from disk. It is higher than for other
+/// replies, because long strings are read from disk. Together with [`REPLY_BYTES_MAX`], it limits a
+/// connection to as many concurrent disk reads as its worker has threads for disk reads.
 const EXPECTED_BYTES_DISK: usize = 256 << 10;
 /// The expected reply size on a new connection.
 const EXPECTED_BYTES_START: usize = 1 << 20;
 
-/// A connection holds this much output without drawing on the node's memory budget, and draws the rest in
-/// steps of this size.
+/// This much of a connection's output does not count against the node's memory budget. Memory for further
+/// output is reserved from the budget in multiples of this size.
 const UNCOUNTED_OUTPUT_BYTES: usize = 128 << 10;
-/// A reply of at least this size is replaced by an error if it does not fit in the budget. Smaller replies
-/// only delay further commands.
+/// A reply of at least this size is replaced by an error if it does not fit in the budget. A smaller reply
+/// that does not fit is still sent, but further commands wait until the client has read enough output.
 const COUNTED_BYTES_MIN: usize = 64 << 10;
-/// Replaces the reply of a read that does not fit in the budget.
+/// The error that replaces the reply of a read-only command if that reply does not fit in the budget.
 const REPLY_TOO_LARGE: &str = "OOM the reply needs more memory than the node has left for requests in progress: read \
                                less at once, retry later, or raise 'memory'";
-/// Replaces the reply of any other command. It is not an `OOM` error, which would tell the client that
-/// nothing was written.
+/// The error that replaces the reply of a command that may have written data, if that reply does not fit in
+/// the budget. It is not an `OOM` error, which would tell the client that nothing was written.
 const REPLY_DROPPED: &str = "ERR the command was executed, but its reply was dropped: it needs more memory than the node \
                              has left for requests in progress";
 
-/// Nothing is appended to an output buffer of this size.
+/// Once an output buffer has reached this size, further replies go to a new buffer.
 const TAIL_BYTES_MAX: usize = 16 << 20;
-/// Pub/sub messages of at least this size are shared between subscribers. Shorter ones are copied.
+/// Pub/sub messages of at least this size are kept in memory once for all subscribers. Shorter ones are
+/// copied to each subscriber's output buffer.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 /// A long string is copied to the output buffer in chunks of this size.
 const OUTPUT_CHUNK_BYTES: usize = 512 << 10;
@@ -55,18 +58,19 @@ const OUTPUT_CHUNK_BYTES: usize = 512 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     Read,
-    /// Reads the key from disk, so the size of the reply is unknown. Runs alone on its key, because each
-    /// concurrent read would hold its own copy.
+    /// Reads the key from disk, so the size of the reply is unknown. No other command of the connection runs
+    /// on that key at the same time, because each concurrent read would hold its own copy of the value.
     DiskRead,
     /// Writes the key without reading it. Such writes are ordered by their versions, so they may arrive in
     /// any order.
     BlindWrite,
     /// Increments the key. The key's primary executes increments in the order in which they arrive.
     Add,
-    /// Any other read-modify-write. It runs alone on its key, because a later, shorter request could overtake
-    /// it on the way to the primary.
+    /// Any other read-modify-write. No other command of the connection runs on that key at the same time,
+    /// because a later, shorter request could overtake this one on the way to the primary.
     Rmw,
-    /// Accesses several keys, no key, or all keys. Runs alone on its connection.
+    /// Accesses several keys, no key, or all keys. It starts only after all earlier commands of the
+    /// connection have completed, and all later ones wait for it.
     Barrier,
 }
 
@@ -89,7 +93,8 @@ impl Access {
     }
 }
 
-/// A command that is in flight, or whose reply is waiting for earlier commands to complete.
+/// The place of one command in the order of replies (unrelated to hash slots). The command is either in
+/// flight, or its reply is waiting for earlier commands to complete.
 struct ReplySlot {
     /// `None` once the command has completed.
     pending: Option<PendingCommand>,
@@ -101,7 +106,7 @@ struct ReplySlot {
 /// The state needed to reply to a command when its outcome arrives.
 #[derive(Clone, Copy)]
 pub struct PendingCommand {
-    /// [`gyre_storage::KeyRef::hash64`] of its key; 0 for barriers.
+    /// The [`gyre_storage::KeyRef::hash64`] of the command's key; 0 for [`Access::Barrier`].
     pub key_hash: u64,
     pub access: Access,
     /// The protocol version of its reply.
@@ -111,7 +116,7 @@ pub struct PendingCommand {
     pub command: &'static Command,
     /// Its start time, in monotonic microseconds.
     pub started_us: u64,
-    /// `CLIENT REPLY OFF` or `SKIP`: its reply is not sent.
+    /// Whether the reply is not to be sent, because of `CLIENT REPLY OFF` or `CLIENT REPLY SKIP`.
     pub is_suppressed: bool,
 }
 
@@ -119,8 +124,9 @@ pub struct PendingCommand {
 pub struct Pipeline {
     /// The output buffer: the next reply bytes to send.
     pub out: Vec<u8>,
-    /// The output that follows `out`. Each entry is a long string, which is shared and only copied just
-    /// before it is sent, and the replies that follow it.
+    /// The output that follows `out`. Each entry is a pair of a long string and a buffer with the replies
+    /// that follow that string. The string may share its memory with a record or with other subscribers, and
+    /// is copied to `out` only just before it is sent.
     shared_chunks: VecDeque<(Bytes, Vec<u8>)>,
     reply_slots: VecDeque<ReplySlot>,
     /// The sequence number of the first entry in `reply_slots`.
@@ -132,13 +138,14 @@ pub struct Pipeline {
     expected_bytes: usize,
     /// The share of the node's memory budget that the replies hold.
     memory: Reservation,
-    /// Whether the last reservation has failed. Cleared at the latest when the client has read all output.
+    /// Whether the last attempt to reserve memory from the budget has failed. It is cleared at the latest
+    /// when the client has read all output.
     is_over_budget: bool,
 }
 
 impl Pipeline {
-    /// Creates a pipeline whose sequence numbers start at `first_sequence`, and whose large replies draw on
-    /// `memory`.
+    /// Creates a pipeline whose sequence numbers start at `first_sequence`, and which reserves the memory for
+    /// large replies through `memory`.
     pub fn starting_at(first_sequence: u32, memory: Reservation) -> Pipeline {
         Pipeline {
             out: Vec::new(),
@@ -207,7 +214,7 @@ impl Pipeline {
         self.release_memory();
     }
 
-    /// Whether its replies draw on the node's memory budget.
+    /// Whether any of the node's memory budget is reserved for the connection's replies.
     pub fn holds_memory(&self) -> bool {
         self.memory.bytes() > 0
     }
@@ -289,8 +296,8 @@ impl Pipeline {
         }
     }
 
-    /// Completes command `sequence` with the reply for `outcome`. Returns the command and its start time, or
-    /// `None` if no such command is in flight.
+    /// Completes the command with the number `sequence`, using `outcome` for its reply. Returns the command
+    /// and its start time, or `None` if no such command is in flight.
     pub fn complete(
         &mut self,
         sequence: u32,
@@ -355,7 +362,8 @@ impl Pipeline {
         Some((command, started_us))
     }
 
-    /// Appends an immediate reply behind all earlier ones.
+    /// Appends the reply of a command that has completed at once, without ever being in flight. It is sent
+    /// after the replies of all earlier commands.
     pub fn write_immediate(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         if self.reply_slots.is_empty() {
             write(self.tail());
@@ -363,7 +371,8 @@ impl Pipeline {
         }
         let mut reply = Vec::new();
         write(&mut reply);
-        // The number of immediate replies is unbounded, so count the slot's own size too.
+        // `IN_FLIGHT_MAX` does not limit the number of these replies, so count the size of the `ReplySlot`
+        // too. Otherwise a huge number of tiny replies could pile up.
         let bytes = reply.len() + size_of::<ReplySlot>();
         self.slot_bytes += bytes;
         self.reply_slots.push_back(ReplySlot { pending: None, bytes, reply });
@@ -380,8 +389,9 @@ impl Pipeline {
         self.reserve_for_output();
     }
 
-    /// Writes the RESP3-encoded pub/sub `message` in the protocol `resp`: at once, or with
-    /// `is_after_pending`, after the replies of all commands in flight.
+    /// Writes the RESP3-encoded pub/sub `message` in the protocol version `resp`. If `is_after_pending` is
+    /// set, the message is sent after the replies of all commands in flight. Otherwise it is sent ahead of
+    /// them.
     pub fn write_message(&mut self, message: &Bytes, resp: Resp, is_after_pending: bool) {
         // The RESP2 and RESP3 encodings differ only in their first byte.
         let type_byte = if resp == Resp::Three { b'>' } else { b'*' };

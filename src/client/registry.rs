@@ -17,7 +17,7 @@ use crate::worker::mailbox::Mailbox;
 
 /// The state of one client connection that is visible to other workers.
 pub struct ClientEntry {
-    /// `CLIENT ID`.
+    /// The ID that `CLIENT ID` returns.
     pub id: u64,
     pub address: SocketAddr,
     pub local_address: SocketAddr,
@@ -26,15 +26,18 @@ pub struct ClientEntry {
     pub connected_at: MonoMicros,
     /// See [`ClientEntry::last_active`].
     last_active_us: AtomicU64,
+    /// The number of commands that the client has run.
     pub commands: AtomicU64,
-    /// A copy of its settings, refreshed when a command changes them.
+    /// A copy of the connection's settings, refreshed when a command changes them.
     pub settings: Mutex<SessionSettings>,
-    /// The [index](crate::client::table::Command::index) of its last command.
+    /// The [index](crate::client::table::Command::index) of the client's last command in the command table.
     pub last_command: AtomicUsize,
-    /// Updated by the connection's worker once a second, so that commands do not pay for it.
+    /// The connection's worker updates these sizes once a second rather than after each command, which would
+    /// slow down the commands.
     pub buffers: Mutex<BufferSizes>,
     mailbox: Mailbox,
-    /// Identifies the connection's worker and its index there.
+    /// Locates the connection on this node: it combines the index of the worker, the connection's index in
+    /// that worker's table, and `id`.
     handle: OnceLock<ClientId>,
     killed: AtomicBool,
     /// Unblocks the connection's blocking command, if it has one.
@@ -60,12 +63,13 @@ pub struct BufferSizes {
 pub enum UnblockReason {
     /// As if it had timed out.
     Timeout,
+    /// With an `UNBLOCKED` error.
     Error,
 }
 
 impl ClientEntry {
-    /// The entry of a connection that [`ClientRegistry::insert`] lists, or a placeholder for a command that
-    /// has no connection on this node.
+    /// Creates an entry. [`ClientRegistry::insert`] calls this for each accepted connection. A command that
+    /// has no connection on this node gets a placeholder entry, which is not registered.
     pub fn new(settings: SessionSettings, accepted: AcceptedConnection) -> ClientEntry {
         let AcceptedConnection { address, local_address, descriptor, mailbox, now } = accepted;
         ClientEntry {
@@ -150,7 +154,7 @@ pub struct AcceptedConnection {
     pub local_address: SocketAddr,
     /// The file descriptor number.
     pub descriptor: i32,
-    /// The mailbox of the worker that serves it.
+    /// The channel through which other threads send work to the worker that serves the connection.
     pub mailbox: Mailbox,
     pub now: MonoMicros,
 }
@@ -158,7 +162,7 @@ pub struct AcceptedConnection {
 /// All client connections of a node.
 #[derive(Default)]
 pub struct ClientRegistry {
-    /// The connections that count toward `maxclients`.
+    /// Enforces `maxclients`: each connection holds one of these permits.
     pub permits: ClientPermits,
     next_id: AtomicU64,
     clients: Mutex<BTreeMap<u64, Arc<ClientEntry>>>,

@@ -9,18 +9,19 @@ use gyre_storage::{PART_BYTES, Record, UnixMillis, ValueView};
 
 use crate::client::commands::{CommandError, collections};
 
-/// The shape of a reply.
+/// The kind of reply that a command expects, which determines how its outcome is converted to RESP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplyShape {
     /// `+OK`.
     Ok,
     /// The value of a record, or null.
     Value,
-    /// The integer of a read-modify-write.
+    /// The integer that a read-modify-write returns.
     Integer,
-    /// The reply of the command with this index in a [batch](crate::client::batch).
+    /// The reply of the command with this index in a [batch](crate::client::batch): several pipelined writes
+    /// to one collection that run as a single read-modify-write.
     BatchReply(u16),
-    /// Written by the command itself.
+    /// A reply that the command's handler produces itself, without [`render`].
     Custom,
 }
 
@@ -31,7 +32,8 @@ impl ReplyShape {
     }
 }
 
-/// If `outcome` is a record with a long string, returns that string without copying it.
+/// If `outcome` is a record with a string of more than [`PART_BYTES`], returns that string without copying
+/// it.
 pub fn long_string(outcome: &Outcome, now_wall_ms: u64) -> Option<Bytes> {
     let Outcome::Record(record) = outcome else { return None };
     match record.view(UnixMillis(now_wall_ms)) {
@@ -42,7 +44,8 @@ pub fn long_string(outcome: &Outcome, now_wall_ms: u64) -> Option<Bytes> {
     }
 }
 
-/// A record, and a time at which its value is a string.
+/// Exposes the string in a record as bytes, so that a [`Bytes`] can own the record. The second field is the
+/// time at which the record was read. It is fixed, so that the string cannot expire while it is being sent.
 struct LongString(Record, UnixMillis);
 
 impl AsRef<[u8]> for LongString {
@@ -84,7 +87,8 @@ pub fn render(outcome: &Outcome, shape: ReplyShape, resp: Resp, now_wall_ms: u64
     }
 }
 
-/// Writes the same bytes as the result of [`elements::reply`], without building that intermediate reply.
+/// Writes `reply` in RESP. The bytes are the same as from converting it with [`collections::reply`] and
+/// writing the result, but no intermediate `Reply` is built.
 pub fn write_collection_reply(reply: &CollectionReply, writer: &mut Writer<'_>) {
     let items = match reply {
         CollectionReply::Bytes(bytes) => return writer.bulk(bytes),

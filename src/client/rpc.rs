@@ -1,6 +1,11 @@
 //! The RPCs that nodes send each other on behalf of clients, other than
 //! [transactions](super::transaction_request): blocking on a key, managing scripts, synchronizing ACL users,
 //! refreshing write receipts, and monitoring.
+//!
+//! A client that blocks on a key, for example with `BLPOP`, waits in the key's *wait queue* on the key's
+//! primary. A [*receipt*](gyre_cluster::receipt) tells `WAIT` how many replicas have acknowledged a write. It
+//! is refreshed from the *ledger*, a table of acknowledgment counts, of the worker that coordinated the
+//! write.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -24,32 +29,36 @@ use crate::worker::Worker;
 use crate::worker::node::Node;
 use crate::worker::wait_queues::{WaitCondition, WaitQueueEntry};
 
-/// How long a client waits in a key's wait queue before it looks up the key's primary again. Well below the
-/// request timeout.
+/// How long a client waits in a key's wait queue before it looks up the key's primary again. This is well
+/// below the request timeout, so that the RPC in which the client waits does not time out.
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The delay before the next attempt if the primary does not respond.
 const PRIMARY_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How long a woken client of another node keeps its queue position if that node does not cancel the wait,
-/// for example because it has crashed.
+/// A client of another node keeps its place in the wait queue after it has been woken, until its node cancels
+/// the wait. If no cancellation arrives, for example because that node has crashed, the client loses its
+/// place after this time.
 const WOKEN_WAITER_GRACE: Duration = Duration::from_millis(50);
-/// Requests to join a key's wait queue.
+/// The name of the RPC that adds a client to a key's wait queue.
 const WAIT: &[u8] = b"wait";
-/// Requests to leave a key's wait queue.
+/// The name of the RPC that removes a client from a key's wait queue.
 const CANCEL_WAIT: &[u8] = b"cancel-wait";
-/// Requests that a node reload the ACL users.
+/// The name of the RPC that makes a node reload the ACL users.
 const REFRESH_USERS: &[u8] = b"refresh-users";
-/// Requests a node's copy of the ACL users. The reply is [`HAS_COPY`] followed by the record, or empty.
+/// The name of the RPC that fetches a node's copy of the ACL users. The reply is [`HAS_COPY`] followed by the
+/// record that holds the users, or is empty if the node has not loaded them.
 const GET_USERS: &[u8] = b"get-users";
 const HAS_COPY: &[u8] = b"+";
-/// Requests the current acknowledgment counts of receipts. The arguments are the receipts and the index of
-/// the worker that owns their ledger.
+/// The name of the RPC that fetches the current acknowledgment counts of receipts. The arguments are the
+/// receipts and the index of the worker that owns their ledger.
 const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
 
-/// A position in a wait queue on this node or another one. Dropping it leaves the queue.
+/// A client's place in a wait queue on this node or another one. Dropping the guard removes the client from
+/// the queue.
 pub type WaitGuard<'a> = Either<WaitQueueEntry<'a>, RemoteWaitGuard<'a>>;
 
-/// Waits in the queue on the primary of `key` until the key may satisfy `condition`. Always returns after a
-/// limited time, because the primary may have changed.
+/// Waits in the queue on the primary of `key` until the key may satisfy `condition`. Returns after a limited
+/// time even if the key has not changed, so that the caller's next attempt finds the new primary after a
+/// failover.
 pub async fn wait_for<'a>(
     cx: &'a CommandContext,
     db: u8,
@@ -126,7 +135,7 @@ pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
     call_all_peers(worker, &[GET_USERS]).await.into_iter().map(decode).collect()
 }
 
-/// Asks the owner of `ledger` to refresh `receipts`. Returns `None` if it does not reply.
+/// Asks the worker that keeps `ledger` to refresh `receipts`. Returns `None` if it does not reply.
 pub async fn refresh_receipts(
     worker: &Rc<Worker>,
     ledger: LedgerId,
@@ -167,7 +176,7 @@ async fn wait_locally<'a>(
 }
 
 /// Waits in a key's queue on behalf of a client of another node. After this returns, the client keeps its
-/// position until it cancels the wait or [`WOKEN_WAITER_GRACE`] has passed.
+/// place in the queue until it cancels the wait or [`WOKEN_WAITER_GRACE`] has passed.
 async fn wait_for_remote_client(
     worker: Rc<Worker>,
     waiter_id: u64,

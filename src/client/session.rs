@@ -1,7 +1,7 @@
 //! The protocol state of a client connection: parses requests, dispatches them, and collects their replies.
 //!
-//! A [`Session`] does no I/O. [`Session::process_requests`] starts as many requests from the read buffer as
-//! it may. Their outcomes arrive later, identified by sequence number.
+//! A [`Session`] does no I/O. [`Session::process_requests`] starts the requests in the read buffer until one
+//! has to wait. Each gets a sequence number, which identifies its outcome when that arrives later.
 
 mod completion;
 mod input;
@@ -39,7 +39,7 @@ use crate::worker::backpressure::LARGE_REQUEST_BYTES;
 use crate::worker::clients::ClientPermit;
 use crate::worker::{Tick, tag_of};
 
-/// The error for other commands from a RESP2 subscriber, which cannot distinguish replies from messages.
+/// A RESP2 subscriber cannot tell replies from pub/sub messages, so most of its commands get this error.
 const SUBSCRIBER_MODE_ERROR: &str =
     "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
 /// The reason that is logged for an HTTP request on the RESP port.
@@ -50,22 +50,23 @@ const PREFETCH_BYTES_MAX: usize = 4 << 10;
 
 /// One client connection, without its socket.
 pub struct Session {
-    /// Its index in the worker's connection table, which is also the upper half of its operations' tags.
+    /// The session's index in the worker's connection table. It is also part of each [tag](Session::tag).
     pub(super) index: u32,
     pub settings: SessionSettings,
-    /// Its entry in the client registry, which other workers can read.
+    /// The session's entry in the client registry, which other workers can read.
     pub entry: Arc<ClientEntry>,
-    /// Shared with each of its commands that runs as a task.
+    /// Counts the client toward the connection limit until the session and all its tasks have ended.
     permit: Rc<ClientPermit>,
-    /// All connections of its worker.
+    /// All connections of the worker that runs this session.
     pub connections: Rc<Connections>,
     /// Received bytes that have not been processed yet.
     pub buffer: BytesMut,
     /// Commands in flight, and unsent replies.
     pub pipeline: Pipeline,
     parser: Parser,
+    /// How many more bytes the parser needs for the incomplete request in the buffer.
     missing_bytes: usize,
-    /// The part of the node's memory budget that its buffered and queued requests hold.
+    /// The share of the node's memory budget that is reserved for buffered and queued requests.
     input_memory: Reservation,
     /// The length of the request at the front of the buffer, if it is already parsed but blocked.
     parsed_bytes: Option<usize>,
@@ -74,12 +75,12 @@ pub struct Session {
     large_request: Option<Bytes>,
     /// What the next request is waiting for, if anything.
     stall: Option<Stall>,
-    /// Whether a command that changes its subscriptions is in flight. Until that completes, no other command
-    /// starts, and pub/sub messages are queued after its reply.
+    /// Whether `CLIENT TRACKING` or a command that changes subscriptions is in flight. Until that command
+    /// completes, no other command starts, and pub/sub messages are queued after its reply.
     is_subscribing: bool,
-    /// The batch of collection writes that is being assembled.
+    /// Consecutive writes to one collection, which are being gathered to run as one read-modify-write.
     pub(super) batch: Option<CommandBatch>,
-    /// The first sequence number and the size of each in-flight batch with more than one command.
+    /// The first sequence number and the command count of each in-flight batch of two or more commands.
     pub(super) batches_in_flight: Vec<(u32, u16)>,
     /// Collection reads in flight, oldest first.
     pub(super) collection_reads: VecDeque<CollectionRead>,
@@ -87,17 +88,16 @@ pub struct Session {
     prefetched_requests: usize,
     /// The queued commands and watched keys for the next EXEC.
     pub queue: MultiQueue,
-    /// The state that the running EXEC has taken over; `None` if there was no MULTI.
+    /// The MULTI state and the queue, which are moved here when EXEC starts; `None` if there was no MULTI.
     pub running_exec: Option<(MultiState, MultiQueue)>,
-    /// The replica acknowledgments of its writes, for WAIT.
+    /// The replica acknowledgments of this client's writes, for WAIT.
     pub acknowledgments: Acknowledgments,
-    /// Shared with each command that [waits for a
-    /// disconnect](super::connection::Connection::watch_for_disconnect).
+    /// Each command that [watches for a disconnect](super::connection::Connection::watch_for_disconnect)
+    /// holds a clone, so the reference count shows whether there is such a command.
     pub(super) disconnect_watchers: Rc<()>,
     /// Whether the client has shut down its sending side. Requests already received still get replies.
     input_ended: bool,
-    /// Whether it accepts no further requests, for example after QUIT or a protocol error, or during
-    /// shutdown.
+    /// Whether the session accepts no more requests, as after QUIT or a protocol error, or during shutdown.
     is_closing: bool,
 }
 
@@ -112,9 +112,9 @@ pub enum Dispatch {
 /// What a session's next request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stall {
-    /// Conflicting commands in flight, which complete without any action by the client.
+    /// The completion of conflicting commands in flight. This needs no action by the client.
     Commands,
-    /// Capacity for replies. The client may not read any replies until it has sent all its requests.
+    /// Capacity for replies. The wait can be long: some clients send all requests before they read a reply.
     ReplyCapacity,
     /// Capacity in the outgoing queues to peers (backpressure).
     PeerCapacity,
@@ -174,9 +174,9 @@ impl Session {
         self.stall == Some(Stall::ReplyCapacity) && self.pipeline.has_capacity()
     }
 
-    /// Whether to read more from the client. Reading continues while replies are unread, because the client
-    /// may send all its requests before it reads, but only until `buffer_bytes_max` are buffered. It also
-    /// continues while a command blocks, because only a read detects a disconnect.
+    /// Whether to read more from the client. While the next request waits, reading stops, except in two
+    /// cases: the request waits for reply capacity (the client might send all its requests before it reads),
+    /// or a command blocks (only a read detects a disconnect). Even then, it stops at `buffer_bytes_max`.
     pub fn accepts_input(&self, buffer_bytes_max: usize) -> bool {
         let keeps_reading = |stall| {
             stall == Stall::ReplyCapacity
@@ -257,9 +257,9 @@ impl Session {
         self.send_batch(tick);
     }
 
-    /// Prefetches the keys of the requests in `rest` if the request that has just started is a read, because
-    /// the next ones usually are reads too. Their CPU cache misses then overlap. Prefetching an argument that
-    /// is not a key, or a key of the wrong database, is harmless.
+    /// After a read has started, the requests in `rest` are usually reads too. This prefetches the row cache
+    /// entries of their keys into the CPU cache, so that the cache misses overlap. It assumes that each first
+    /// argument is a key in the selected database; a wrong guess is harmless.
     fn prefetch_keys(&mut self, rest: &[u8], tick: &Tick<'_>) {
         self.prefetched_requests = self.prefetched_requests.saturating_sub(1);
         if self.prefetched_requests > 0 || rest.is_empty() || !self.pipeline.is_reading() {
@@ -376,16 +376,16 @@ impl Session {
         }
     }
 
-    /// Whether `command` may run inline now. It must normally wait for earlier commands, which use the
-    /// settings from when they were sent and must already appear in the slow log. A connection-local command
-    /// may overlap with single-key commands, which have copied the settings that they need, but not with a
-    /// transaction, which reads and may change the settings while it runs.
+    /// Whether `command`, which has an immediate handler, may run now. It normally waits for all earlier
+    /// commands, because it might change settings that they use, or read the slow log before they are in it.
+    /// A command that affects only its connection need not wait for single-key commands, which have copied
+    /// their settings. It does wait for a transaction, which reads and may change the settings as it runs.
     fn may_run_immediately(&self, command: &Command) -> bool {
         self.pipeline.may_start(0, if command.is_connection_local() { Access::Read } else { Access::Barrier })
     }
 
-    /// Whether `command` must bypass the fast path, because client-side caching must track its read, or its
-    /// write causes invalidations or keyspace notifications.
+    /// Whether `command` must bypass the [fast path](super::fast_path): either client-side caching must track
+    /// the keys that it reads, or it is a write that causes invalidations or keyspace notifications.
     fn is_tracked_or_notified(&self, command: &Command, tick: &Tick<'_>) -> bool {
         let (is_tracked, is_notified) =
             (tick.node.are_keys_tracked(), tick.config.notify_keyspace_events.is_enabled());
@@ -441,7 +441,7 @@ impl Session {
             // `CLIENT CACHING` applies only to the next command, which is this one.
             tracking.caching_override = None;
         }
-        // RESET logs the client out, so its login timeout starts now.
+        // Do this first: if the command is RESET, it logs the client out, and the login timeout starts now.
         self.mark_active(tick);
         let (was_subscriber, earlier_user) = (self.settings.is_subscriber(), self.settings.user.id);
         let mut cx = ImmediateContext {
@@ -469,7 +469,7 @@ impl Session {
         if let Reply::Error(text) = &reply {
             self.count_failure(command, text);
         }
-        // CLIENT REPLY OFF and SKIP get no reply themselves.
+        // The commands `CLIENT REPLY OFF` and `CLIENT REPLY SKIP` get no reply themselves.
         match self.settings.reply_mode {
             ReplyMode::On => {
                 let resp = self.settings.resp;
@@ -569,7 +569,7 @@ impl Session {
         })
     }
 
-    /// Restarts the idle time, unless the client has yet to log in: failed attempts do not extend its time limit.
+    /// Resets the idle timer, but only after login, so that failed logins cannot extend the login timeout.
     fn mark_active(&self, tick: &Tick<'_>) {
         if self.settings.auth_state != AuthState::Unauthenticated {
             self.entry.mark_active(tick.now.mono);
@@ -584,6 +584,7 @@ impl Session {
         self.entry.commands.store(commands + 1, Ordering::Relaxed);
     }
 
+    /// The ID under which the coordinator reports the outcome of this session's command `sequence`.
     pub(super) fn tag(&self, sequence: u32) -> Tag {
         tag_of(self.index, sequence)
     }

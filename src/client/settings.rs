@@ -37,8 +37,8 @@ pub struct MultiState {
 }
 
 impl MultiState {
-    /// Counts one more queued command. Returns the error reply if the command is not allowed in a
-    /// transaction, or if the queue exceeds `bytes_max` (`client-query-buffer-limit`).
+    /// Counts one more queued command. Returns an error reply if the command is not allowed in a transaction,
+    /// or if the size of the queue exceeds `bytes_max` (`client-query-buffer-limit`).
     pub fn add(&mut self, command: &Command, args: Args<'_>, bytes_max: usize) -> Result<(), &'static str> {
         self.bytes += args.bytes() + size_of::<Arguments>();
         if command.flags.contains("no_multi") {
@@ -55,12 +55,13 @@ impl MultiState {
 /// The state of one connection that its commands read and change.
 #[derive(Clone, Debug)]
 pub struct SessionSettings {
-    /// `CLIENT ID`: unique on this node, increasing.
+    /// The ID that `CLIENT ID` reports. It is unique on this node, and later connections get higher IDs.
     pub id: u64,
     pub db: u8,
-    /// The user that sent the last SELECT.
+    /// The user who sent the last SELECT. If this is still the connection's user, the connection is closed
+    /// when that user loses the permission to select `db`.
     pub selected_by: Option<UserId>,
-    /// RESP2 until `HELLO 3`.
+    /// The protocol version, which is RESP2 until the client sends `HELLO 3`.
     pub resp: Resp,
     /// Which access checks the connection's requests need.
     pub auth_state: AuthState,
@@ -72,9 +73,10 @@ pub struct SessionSettings {
     pub library_name: Vec<u8>,
     /// `CLIENT SETINFO LIB-VER`.
     pub library_version: Vec<u8>,
-    /// The consistency levels of its operations.
+    /// The consistency levels of the connection's reads and writes.
     pub levels: Levels,
-    /// The levels that `READONLY` has saved, so that `READWRITE` can restore the read level.
+    /// The levels that applied before `READONLY` lowered the read level to ONE. `READWRITE` restores the read
+    /// level from them.
     pub levels_before_readonly: Option<Levels>,
     /// Whether replies are sent.
     pub reply_mode: ReplyMode,
@@ -84,13 +86,14 @@ pub struct SessionSettings {
     pub no_touch: bool,
     /// `CLIENT TRACKING`: set if the client caches the values that it reads.
     pub tracking: Option<ClientTracking>,
-    /// The numbers of channels, patterns and shard channels that it subscribes to.
+    /// The numbers of channels, patterns and shard channels that the connection subscribes to.
     pub subscriptions: ByKind<usize>,
-    /// `MONITOR`: the ID with which it polls the nodes.
+    /// Set after `MONITOR`. The connection then polls all nodes for the commands that they have received, and
+    /// identifies itself to them with this ID.
     pub monitor_id: Option<u64>,
     /// Set between MULTI and EXEC.
     pub multi: Option<MultiState>,
-    /// The number of keys that it watches.
+    /// The number of keys that the connection watches with WATCH.
     pub watched_count: usize,
     /// Whether to close the connection after the current reply, as for QUIT.
     pub close_after_reply: bool,
@@ -135,7 +138,8 @@ impl SessionSettings {
         }
     }
 
-    /// Aborts the open MULTI block, if any, because a command was rejected with the error `text`.
+    /// Aborts the open MULTI block, if any, because a command was rejected with the error `text`. If the
+    /// rejected command is EXEC, the block ends now. Otherwise it is marked, so that the next EXEC fails.
     pub fn abort_multi(&mut self, text: &str) {
         if text.starts_with(EXEC_ABORT_PREFIX) {
             (self.multi, self.watched_count) = (None, 0);

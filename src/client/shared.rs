@@ -23,7 +23,8 @@ use crate::client::tracking::InvalidationBarrier;
 use crate::client::transaction::GroupKey;
 use crate::worker::clients::ClientPermits;
 
-/// The number of scan pages that a node reads at a time. Further scans wait.
+/// The maximum number of scans that may read a page of keys at the same time on a node. Additional scans
+/// wait.
 const CONCURRENT_SCANS_MAX: usize = 32;
 
 /// The node-wide state of the client layer.
@@ -32,7 +33,7 @@ pub struct SharedState {
     pub users: Users,
     /// The number of clients that are waiting in a blocking command.
     pub blocked_clients: AtomicUsize,
-    /// The HTTP connections, which have a limit of their own.
+    /// Limits the number of HTTP connections, which are counted separately from RESP connections.
     pub http_permits: ClientPermits,
     /// Bounds the memory that scripts, transactions, large replies and HTTP uploads hold together.
     pub request_memory: Arc<MemoryBudget>,
@@ -40,24 +41,28 @@ pub struct SharedState {
     pub slowlog: SlowLog,
     pub rate_meter: RateMeter,
     pub monitors: Monitors,
-    /// Limits the scans in progress, whose pages have several megabytes each if key names are long.
+    /// Limits the number of scans in progress, because each holds a page of keys in memory, and a page takes
+    /// several megabytes if key names are long.
     pub scan_permits: Semaphore,
-    /// The keys that SCAN has read ahead.
+    /// The keys that SCAN has read in advance, so that later SCAN calls can return them.
     pub scan_read_ahead: ReadAheadCache,
     /// The keys that clients have in their client-side caches.
     pub tracking_table: Mutex<TrackingTable>,
-    /// The barrier of the most recent client-side cache invalidations.
+    /// Lets a task wait until the most recent invalidations for client-side caches, and all earlier ones,
+    /// have been sent.
     pub last_invalidation: Mutex<InvalidationBarrier>,
     /// Pub/sub subscriptions.
     pub channels: Mutex<PubSubRouter>,
     /// Pub/sub messages that are queued for the clients of each worker.
     pub delivery_queues: DeliveryQueues,
     pub scripts: Scripts,
-    /// The index of the worker that runs each active transaction group.
+    /// Maps each active transaction group to the index of the worker that runs it. A group consists of
+    /// transactions that commit together, usually because they have the same first key.
     pub group_workers: Mutex<HashMap<GroupKey, usize>>,
 }
 
-/// Counts one client as blocked until it is dropped, when the command completes or the client disconnects.
+/// Counts one client as blocked for as long as this guard exists. The guard is dropped when the blocking
+/// command completes or the client disconnects.
 pub struct BlockedClientGuard<'a>(&'a AtomicUsize);
 
 impl Drop for BlockedClientGuard<'_> {
@@ -67,8 +72,8 @@ impl Drop for BlockedClientGuard<'_> {
 }
 
 impl SharedState {
-    /// Creates the state for a node with `workers` workers, whose requests in progress may hold
-    /// `request_bytes_max` together.
+    /// Creates the state for a node with `workers` workers. `request_bytes_max` is the node's memory budget:
+    /// the number of bytes that all requests in progress may hold together.
     pub fn new(workers: usize, request_bytes_max: usize) -> SharedState {
         SharedState {
             clients: ClientRegistry::default(),
@@ -91,7 +96,7 @@ impl SharedState {
         }
     }
 
-    /// Counts one more blocked client.
+    /// Counts one more client as blocked, until the returned guard is dropped.
     pub fn count_blocked_client(&self) -> BlockedClientGuard<'_> {
         self.blocked_clients.fetch_add(1, Ordering::Relaxed);
         BlockedClientGuard(&self.blocked_clients)

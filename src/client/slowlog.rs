@@ -13,7 +13,8 @@ use crate::config::Config;
 const ARGUMENTS_MAX: usize = 32;
 /// How many bytes of an argument an entry keeps, as in Redis.
 const ARGUMENT_BYTES_MAX: usize = 128;
-/// The placeholder for the arguments of a fast-path command, such as GET, SET or INCR.
+/// The placeholder for the arguments of a command that ran on the [fast path](super::fast_path), such as GET,
+/// SET or INCR. The fast path saves time by not copying the arguments, so they cannot be logged.
 pub const ARGUMENTS_OMITTED: &[u8] = b"(arguments not kept)";
 /// The placeholder for a password.
 const REDACTED: &[u8] = b"(redacted)";
@@ -25,9 +26,9 @@ pub struct SlowEntry {
     pub id: u64,
     /// When the command completed.
     pub unix_seconds: u64,
-    /// The duration from its arrival to its reply.
+    /// The time from the command's arrival to its reply, in microseconds.
     pub micros: u64,
-    /// Its name and arguments, shortened by [`shorten_arguments`].
+    /// The command's name and arguments, shortened by [`shorten_arguments`].
     pub arguments: Vec<Vec<u8>>,
     pub address: SocketAddr,
     pub client_name: Vec<u8>,
@@ -65,7 +66,7 @@ impl SlowLog {
         entries.truncate(entries_max);
     }
 
-    /// The newest `count` entries, the newest first.
+    /// The `count` most recent entries, newest first.
     pub fn latest(&self, count: usize) -> Vec<SlowEntry> {
         self.entries.lock().iter().take(count).cloned().collect()
     }
@@ -81,7 +82,9 @@ impl SlowLog {
     }
 }
 
-/// The arguments as Redis logs them: `... (3 more arguments)`, `... (7 more bytes)`, and no passwords.
+/// Shortens the arguments as Redis does for its slow log. Excess arguments are replaced by a note such as
+/// `... (3 more arguments)`, and the end of a long argument by a note such as `... (7 more bytes)`. Passwords
+/// are redacted.
 pub fn shorten_arguments<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
     let count = arguments.len();
     let retained: Vec<&[u8]> =

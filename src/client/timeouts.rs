@@ -10,17 +10,19 @@ use crate::config::{Config, OutputLimit};
 
 /// The time limit for authenticating, from when the client connected or logged out.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
-/// How long a client may stop reading replies while its input buffer is full, or while it holds scarce
-/// memory.
+/// How long a connection may be inactive in two situations: when its input buffer is full because the client
+/// is not reading replies, and when it holds part of the node's memory budget while that budget is
+/// [scarce](Session::is_memory_scarce).
 const STALL_TIME_MAX: Duration = Duration::from_secs(60);
-/// The output limit of an unauthenticated client, in addition to what the socket buffers.
+/// The limit on an unauthenticated client's unread output. Bytes that are already in the socket's send buffer
+/// do not count toward it.
 const UNAUTHENTICATED_OUTPUT_LIMIT: OutputLimit =
     OutputLimit { hard_bytes: 1 << 10, soft_bytes: 0, soft_seconds: 0 };
 
 /// Checks a client's unread output against its hard and soft limits.
 #[derive(Debug, Default)]
 pub struct OutputLimitTracker {
-    /// Since when the output has exceeded the soft limit.
+    /// The time at which the output rose above the soft limit; `None` while it is within that limit.
     above_since: Option<MonoMicros>,
 }
 
@@ -80,7 +82,8 @@ mod tests {
     use crate::client::settings::SessionSettings;
     use crate::client::shared::SharedState;
 
-    /// Whether a client that has been idle for `seconds` since it connected is closed.
+    /// Whether the server closes the connection of a client that has been idle for `seconds` since it
+    /// connected.
     fn is_closed(authenticated: bool, timeout_seconds: u64, seconds: u64) -> bool {
         let settings = SessionSettings {
             auth_state: if authenticated { AuthState::Unrestricted } else { AuthState::Unauthenticated },

@@ -1,7 +1,8 @@
-//! `CLIENT TRACKING`: clients cache the values that they read, and receive invalidations when those change.
+//! `CLIENT TRACKING`: clients cache the values that they read, and receive invalidations when those values
+//! change.
 //!
-//! The [`TrackingTable`] records the cache entries of the clients on all workers. This module reports changes
-//! to it, and sends the resulting invalidations.
+//! The [`TrackingTable`] records the cache entries of the clients on all workers. This module tells the table
+//! which keys have changed, and sends the invalidations that the table returns.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,18 +24,22 @@ const CHANNEL: &str = "__redis__:invalidate";
 #[derive(Clone, Debug)]
 pub struct ClientTracking {
     pub mode: TrackingMode,
-    /// `BCAST`: the client receives invalidations for all keys with one of these prefixes. Otherwise empty.
+    /// `BCAST`: the client receives invalidations for all keys with one of these prefixes. The list is empty
+    /// without `BCAST`.
     pub prefixes: Vec<Vec<u8>>,
     /// `NOLOOP`: the client receives no invalidations for its own writes.
     pub no_loop: bool,
     /// `REDIRECT`: another connection on this node receives the invalidations.
     pub redirect: Option<Redirect>,
-    /// `CLIENT CACHING`: whether the next command's reply is cached.
+    /// Set by `CLIENT CACHING YES` or `NO`: whether the client caches the next command's reply. If `None`,
+    /// `mode` decides.
     pub caching_override: Option<bool>,
-    /// The sequence number of the last command whose reply the client caches.
+    /// The last command whose reply the client caches, identified by its sequence number in the connection's
+    /// pipeline.
     pub last_cached_sequence: Option<u32>,
-    /// Held only for its reference count, which
-    /// [`Node::are_keys_tracked`](crate::worker::node::Node::are_keys_tracked) reads.
+    /// Every tracking client holds a clone of the same `Arc`.
+    /// [`Node::are_keys_tracked`](crate::worker::node::Node::are_keys_tracked) reads the reference count to
+    /// find out whether any such client exists.
     pub _tracker_ref: Arc<()>,
 }
 
@@ -43,9 +48,9 @@ pub struct ClientTracking {
 pub struct Redirect {
     /// The target's client ID.
     pub client: u64,
-    /// The target's connection.
+    /// Identifies the target's connection on this node. See [`client_handle`].
     pub handle: ClientId,
-    /// The target has disconnected, so invalidations are dropped.
+    /// Whether the target has disconnected, in which case invalidations are dropped.
     pub is_broken: bool,
 }
 
@@ -67,8 +72,8 @@ impl ClientTracking {
         self.caching_override.take().unwrap_or(self.mode != TrackingMode::OptIn)
     }
 
-    /// Whether the client caches what `command` reads, either itself or through the commands that it runs. If
-    /// so, records its `sequence` number.
+    /// Whether the client caches what `command` reads. This includes the reads of the commands that an `EXEC`
+    /// or a script runs. If the client caches them, records `sequence` as `last_cached_sequence`.
     pub fn caches_reply(&mut self, command: &Command, sequence: u32) -> bool {
         let reads = command.flags.contains("readonly")
             || matches!(command.name, "exec" | "eval" | "evalsha" | "fcall");
@@ -79,7 +84,7 @@ impl ClientTracking {
         is_cached
     }
 
-    /// Whether `key` matches the client's prefixes, if it has any.
+    /// Whether `key` starts with one of the client's prefixes. Always true if the client has no prefixes.
     pub fn covers(&self, key: &[u8]) -> bool {
         self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
@@ -102,7 +107,8 @@ pub fn unpack_handle(ClientId(handle): ClientId) -> (usize, u32, u64) {
 pub fn invalidation_push(invalidations: &[Invalidation]) -> Reply {
     let mut names: Option<Vec<Reply>> =
         invalidations.iter().map(|entry| entry.key.as_deref().map(Reply::bulk)).collect();
-    // Invalidations do not name a database.
+    // The message does not name a database, so a key name that has changed in several databases is listed
+    // only once.
     names.iter_mut().for_each(Vec::dedup);
     Reply::Push(vec![Reply::bulk("invalidate"), names.map_or(Reply::Null, Reply::Array)])
 }
@@ -120,7 +126,7 @@ pub fn redirect_broken_push(client: u64) -> Reply {
 
 impl Session {
     /// Sends `invalidations` to the client at once. If a cacheable reply is still pending, it may contain a
-    /// stale value, so they are sent again after that reply.
+    /// stale value, so the invalidations are sent again after that reply.
     pub fn send_invalidations(&mut self, invalidations: &[Invalidation]) {
         let push = invalidation_push(invalidations);
         self.send_push(&push);
@@ -169,8 +175,12 @@ impl InvalidationBarrier {
     }
 }
 
-/// Sends invalidations for the cache entries that `find` returns. The result also covers all earlier
-/// invalidations, because another task may have processed the same change first.
+/// Sends the invalidations that `find` returns. `changed_by` is the ID of the client that made the change, if
+/// any, and is needed for `NOLOOP`.
+///
+/// The returned barrier waits for these invalidations and for all earlier ones. Another task may have
+/// processed the same change first, in which case `find` returns nothing although that task's invalidations
+/// may not have been sent yet.
 pub fn invalidate(
     worker: &Rc<Worker>,
     shared: &SharedState,
@@ -192,6 +202,7 @@ pub fn invalidate(
     last.clone()
 }
 
+/// Passes each invalidation to the worker that serves its client, and waits until all have been sent.
 async fn send(worker: &Rc<Worker>, mut invalidations: Vec<Invalidation>, changed_by: Option<u64>) {
     let (guard, mut all_sent) = mpsc::channel::<()>(1);
     // Sorting groups the invalidations by worker, and then by client.
@@ -217,8 +228,8 @@ async fn send(worker: &Rc<Worker>, mut invalidations: Vec<Invalidation>, changed
     let _ = all_sent.recv().await;
 }
 
-/// Sends one client's `invalidations` to its redirect `target`. If `target` has disconnected, notifies that
-/// client.
+/// Sends the `invalidations` of one tracking client to its redirect `target`. If `target` has disconnected,
+/// notifies the tracking client.
 fn redirect(
     worker: &Rc<Worker>,
     target: ClientId,
@@ -237,6 +248,8 @@ fn redirect(
     });
 }
 
+/// Keeps `guard` alive until the end of the worker's current event-loop iteration, when the worker writes to
+/// its sockets.
 fn hold_until_flushed(worker: &Rc<Worker>, guard: mpsc::Sender<()>) {
     let worker = Rc::clone(worker);
     tokio::task::spawn_local(async move {

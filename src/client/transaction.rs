@@ -1,8 +1,11 @@
 //! Executes client transactions: EXEC, scripts, and every command that writes several keys.
 //!
-//! The commands run optimistically on this node's data, overlaid with the transaction's write set, which is
-//! then committed. If a key has changed since it was read, they run again, so they must have no visible
-//! effect before the commit. Pub/sub messages are buffered until then.
+//! The commands run optimistically on this node's data, overlaid with the transaction's write set. The write
+//! set is then committed. If a key has changed since it was read, the commands run again in a new *attempt*,
+//! so they must have no visible effect before the commit. Pub/sub messages are buffered until then.
+//!
+//! Several clients' requests may run as one transaction. They form a *group* (see [`run`]). A request is
+//! *contended* once it has conflicted with another transaction.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -33,13 +36,14 @@ use crate::client::transaction_request::{ChangedKeys, TransactionRequest};
 
 /// A transaction that keeps conflicting is retried for at least this long.
 const RETRY_DURATION_MIN: Duration = Duration::from_secs(2);
-/// It also gets at least this many attempts.
+/// A transaction that keeps conflicting gets at least this many attempts, however long they take.
 const ATTEMPTS_MIN: usize = 4;
-/// From this attempt on, reads go to all replicas. A replica that is behind on one key rejects the whole
-/// transaction, so the commit may need a particular replica, and a quorum read repairs only the replicas that
-/// it queries.
+/// From this attempt on, a transaction that has found stale data reads from all replicas, so that read repair
+/// updates all of them. A replica that is behind on one key rejects the whole transaction, and the commit may
+/// be unable to reach a quorum without that replica. A quorum read might never repair it, because a read
+/// repairs only the replicas that it queries.
 const READ_ALL_FROM_ATTEMPT: usize = 3;
-/// After this many conflicting attempts, a transaction joins the group commit of contended transactions.
+/// After this many conflicting attempts, a request moves to the group of contended requests.
 const UNGROUPED_ATTEMPTS: usize = 1;
 /// A transaction yields to the event loop at this interval.
 const TIME_SLICE: Duration = Duration::from_millis(5);
@@ -50,30 +54,33 @@ const TOO_MANY_CONFLICTS: CommandError = CommandError::text(
     "UNAVAILABLE the transaction kept conflicting with concurrent writes to its keys: try again",
 );
 
-/// How reads and writes of an aborted transaction fail. The client receives the reason for the abort instead.
+/// The failure that reads and writes return once their transaction has been aborted. It is only a
+/// placeholder: the client receives the error that caused the abort.
 const ABORTED: Failure = Failure::Overloaded;
 
 /// The state of one attempt to run a transaction.
 pub struct Transaction {
     /// The current time, which is frozen for the whole attempt.
     pub now: UnixMillis,
+    /// The buffered writes. It also holds the *read set*: the records that the transaction has read.
     pub write_set: RefCell<WriteSet>,
-    /// Whether it reads at the client's consistency level. Otherwise it reads a single replica, preferably
-    /// the local one, and relies on the other replicas to validate the reads at commit.
+    /// Whether this attempt reads at the client's consistency level. Otherwise it reads a single replica,
+    /// preferably the local one, and relies on the other replicas to validate the reads at commit.
     reads_at_client_level: bool,
     /// Whether each read is preceded by a read at level ALL, which repairs all replicas.
     reads_all_replicas: bool,
     /// Set if the result depends on a read that may be stale. See [`Transaction::retry_if_stale`].
     needs_fresh_retry: Cell<bool>,
-    /// Whether one of its scripts was killed, so that the attempt's writes must be discarded.
+    /// Whether a script in this attempt was killed, so that the attempt's writes must be discarded.
     is_killed: Cell<bool>,
     /// The failure of a read, if any.
     failure: Cell<Option<Failure>>,
-    /// The error of a limit that it has exceeded, which fails the whole transaction.
+    /// Set if the attempt has exceeded a limit, such as the memory budget. The whole transaction then fails
+    /// with this error.
     aborted_by: RefCell<Option<CommandError>>,
-    /// The memory of its read set, write set, replies and messages.
+    /// Charges the read set, write set, replies and pub/sub messages to the node's memory budget.
     pub footprint: Footprint,
-    /// When it started or last yielded.
+    /// When this attempt started, or last yielded to the event loop.
     slice_started: Cell<Instant>,
     messages: RefCell<Vec<PendingMessage>>,
     /// Collects the keys changed by the request that is currently running, if that request tracks them.
@@ -144,7 +151,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Whether `key` is in the read set, after trying to add it from the local store without blocking.
+    /// Tries to add `key` to the read set from the local store, without blocking. Returns whether the key is
+    /// now in the read set.
     fn try_read_locally(&self, cx: &CommandContext, key: KeyRef<'_>) -> bool {
         if self.is_aborted() {
             return false;
@@ -187,7 +195,8 @@ impl Transaction {
             })
         };
         if self.reads_all_replicas {
-            // This read fails if a replica is down, but then the commit does not need that replica.
+            // This read fails if a replica is down, which is harmless: the commit cannot use that replica
+            // anyway.
             let _ = read(Level::strict(Consistency::All)).await;
         }
         match read(level).await {
@@ -230,7 +239,7 @@ impl Transaction {
         self.aborted_by.borrow_mut().get_or_insert_with(|| error.clone());
     }
 
-    /// The error that it was [aborted](Transaction::abort) with.
+    /// The error that the transaction was [aborted](Transaction::abort) with.
     pub fn aborted_by(&self) -> Option<CommandError> {
         self.aborted_by.borrow().clone()
     }
@@ -246,8 +255,9 @@ impl Transaction {
         }
     }
 
-    /// Called when a WATCH check has failed. If this attempt used possibly stale local reads, it is retried
-    /// at the client's read level before EXEC aborts.
+    /// Called when a WATCH check has failed. If this attempt used possibly stale local reads, the transaction
+    /// runs again with reads at the client's consistency level. `EXEC` aborts only if the check fails then
+    /// too.
     pub fn retry_if_stale(&self) {
         self.needs_fresh_retry.set(!self.reads_at_client_level);
     }
@@ -258,8 +268,8 @@ impl Transaction {
         self.is_killed.set(true);
     }
 
-    /// Publishes `message` after the commit, or aborts if it does not fit in memory. `cx` belongs to this
-    /// transaction.
+    /// Queues `message` to be published after the commit. Aborts the transaction if the message does not fit
+    /// in the memory budget. `cx` must be the context of a command that runs in this transaction.
     pub fn queue_message(&self, cx: &CommandContext, kind: SubscriptionKind, channel: &[u8], message: &[u8]) {
         if self.footprint.add_value(cx, size_of::<PendingMessage>() + channel.len() + message.len()).is_ok() {
             self.messages.borrow_mut().push(PendingMessage {
@@ -275,7 +285,8 @@ impl Transaction {
 pub type TransactionGroups = RefCell<HashMap<GroupKey, Vec<GroupMember>>>;
 
 /// Identifies the requests that commit together: their consistency levels, and the hash of their first key.
-/// The hash is `None` for contended requests, which share one group.
+/// The hash is `None` for contended requests, so that those with the same levels share one group whatever
+/// their keys.
 pub type GroupKey = (Levels, Option<u64>);
 
 /// One client's transaction request in a group.
@@ -285,15 +296,17 @@ pub struct GroupMember {
     reply_sender: Option<oneshot::Sender<Reply>>,
     /// The reply of a request whose script was killed. Such a request does not run again.
     killed_reply: Option<Reply>,
-    /// The memory of its arguments, which counts against the budget while the request is queued.
+    /// The memory that the request's arguments take. It counts against the memory budget while the request is
+    /// queued.
     queued_memory: Cell<Footprint>,
 }
 
 /// Runs `request` on this node, and returns its reply once its writes are committed.
 ///
-/// Group commit: requests with the same first key that arrive meanwhile run one after the other on the same
-/// write set, and commit together. A busy queue therefore costs one round trip per group, not per request.
-/// Requests that have different first keys but have conflicted are grouped in the same way.
+/// Group commit: while a request is running, further requests with the same first key are queued. The queued
+/// requests then run one after the other on the same write set, and commit together. Many requests for one
+/// key therefore cost one round trip per group, not per request. Contended requests are grouped in the same
+/// way, even if their first keys differ.
 pub async fn run(cx: &CommandContext, request: &Rc<TransactionRequest>) -> Reply {
     let (groups, member) = (&cx.connections().transaction_groups, GroupMember::new(cx, request));
     let group_key = request.first_key().map(|key| key.hash64()).filter(|_| !request.is_contended);
@@ -351,8 +364,8 @@ fn next_group(cx: &CommandContext, group_key: GroupKey) -> Option<Vec<GroupMembe
     Some(next).filter(|next| !next.is_empty())
 }
 
-/// Runs `members`, and the requests that join meanwhile, and sends each its reply. If the first member has no
-/// reply channel, its reply is returned instead.
+/// Runs `members`, together with any requests that join the group while they run, and sends each member its
+/// reply. If the first member has no `reply_sender`, its reply is returned instead.
 async fn run_group(groups: &TransactionGroups, group_key: GroupKey, mut members: Vec<GroupMember>) -> Reply {
     let replies = run_as_group(&mut members, |members| {
         if members.len() < GROUP_SIZE_MAX
@@ -450,13 +463,14 @@ async fn run_as_group(
         }
         if let Some(error) = transaction.aborted_by().or(transaction.failure.get().map(CommandError::Cluster))
         {
-            // Free this memory first, because the members need it to run individually.
+            // Free the memory of the failed attempt first, because the members need it to run individually.
             drop((transaction, replies));
             release_locks(&cx, retry_id).await;
             return run_individually(members, error.into()).await;
         }
         if transaction.needs_fresh_retry.get() {
-            // Fresh reads wait for other transactions, which may need these locks.
+            // Reads at the client's level wait for other transactions, which may themselves be waiting for
+            // the locks that an earlier attempt has left reserved.
             release_locks(&cx, retry_id.take()).await;
             reads_at_client_level = true;
             continue;
@@ -502,8 +516,9 @@ async fn run_as_group(
     vec![TOO_MANY_CONFLICTS.into(); members.len()]
 }
 
-/// Runs each of `members` alone, after the group has failed without effect. The cause may concern only one
-/// member. If the group has only one member, it receives `error_reply`.
+/// Runs each of `members` alone, after the group has failed without effect. One member may have caused the
+/// failure, and the others should not fail with it. If the group has only one member, that member does not
+/// run again, and receives `error_reply`.
 async fn run_individually(members: &[GroupMember], error_reply: Reply) -> Vec<Reply> {
     if members.len() == 1 {
         return vec![error_reply];
@@ -515,8 +530,9 @@ async fn run_individually(members: &[GroupMember], error_reply: Reply) -> Vec<Re
             ..GroupMember::new(&member.cx, &member.request)
         }];
         let reply = Box::pin(run_as_group(&mut group, |_| ())).await;
-        // The reply is held until all members have run. It is final, so exhausting the budget only fails
-        // later members.
+        // The reply is held until all members have run, so it counts against the memory budget. This member
+        // has already finished, so its reply is kept even if it exceeds the budget. Only later members can
+        // fail for lack of memory.
         let footprint = Footprint::default();
         let _ = footprint.add_value(&member.cx, reply.iter().map(Reply::memory_bytes).sum());
         replies.push((reply, footprint));

@@ -36,7 +36,8 @@ use crate::worker::clients::RequestOrigin;
 /// The error for a forwarded transaction whose outcome is unknown.
 const OUTCOME_UNKNOWN: CommandError = CommandError::Cluster(Failure::Timeout { needed: 1, acked: 0 });
 
-/// The interval at which the sender of a long-running transaction is notified that it is still in progress.
+/// While a forwarded transaction runs, the node that forwarded it is told at this interval that the
+/// transaction is still in progress.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The memory overhead of an argument, summed over all copies that a transaction makes of it.
@@ -52,19 +53,21 @@ pub struct TransactionRequest {
     pub id: u64,
     pub db: u8,
     pub levels: Levels,
-    /// The protocol of the reply.
+    /// The RESP version in which the reply is encoded.
     pub resp: Resp,
-    /// Whether it is an EXEC, whose reply is an array.
+    /// Whether the request is an `EXEC`, whose reply is an array.
     pub is_exec: bool,
-    /// Whether it has conflicted with other transactions. All such requests are committed as one group.
+    /// Whether the request has conflicted with other transactions. Such *contended* requests are queued in
+    /// one group and committed together (see [`transaction::run`]).
     pub is_contended: bool,
-    /// The user that runs it; `None` if it needs no authorization.
+    /// The ACL user that runs the commands; `None` if they need no authorization.
     pub user: Option<UserId>,
     /// The keys that must not have changed since WATCH.
     pub watched: Vec<WatchedKey>,
     pub commands: Vec<Arguments>,
-    /// Collects the changed keys if clients of the receiving node use client-side caching. They get their
-    /// invalidations before the reply is sent, wherever the transaction has run.
+    /// Collects the changed keys if any client of the node that received the request uses client-side
+    /// caching. Those clients get their invalidations before the reply is sent, even if the transaction has
+    /// run on another node.
     pub changed_keys: Option<ChangedKeys>,
 }
 
@@ -78,7 +81,7 @@ pub struct MultiQueue {
     pub commands: Vec<Arguments>,
     /// Keys that must not change.
     pub watched: Vec<WatchedKey>,
-    /// The memory of `watched`.
+    /// Charges `watched` to the node's memory budget.
     pub watched_memory: Footprint,
 }
 
@@ -88,8 +91,8 @@ pub struct WatchedKey {
     pub db: u8,
     pub key: Vec<u8>,
     digest: u64,
-    /// Any newer row counts as a change, even if the digest is the same, as when an element was added and
-    /// removed again.
+    /// An element row with a later timestamp than this counts as a change, even if the digest is the same.
+    /// That happens when an element was added and removed again.
     newest_hlc: Hlc,
     existed: bool,
 }
@@ -97,8 +100,10 @@ pub struct WatchedKey {
 impl WatchedKey {
     /// Records that `key` had the state `record` at `now`.
     pub fn new(db: u8, key: &[u8], record: &Record, now: UnixMillis) -> WatchedKey {
-        // Replicas with the same digest may hold different tombstones. An old tombstone that is missing from
-        // this record must not make every EXEC fail, so only recent rows count as changes.
+        // Replicas with the same digest may hold different tombstones. `EXEC` may therefore see an old
+        // tombstone that is missing from this record, and must not mistake it for a change. A row that is
+        // written after `now` cannot have a timestamp before `now` minus the clock skew, so older rows are
+        // ignored.
         let newest_hlc =
             record.newest_version().hlc.max(Hlc::from_millis(now.0.saturating_sub(CLOCK_SKEW_MAX_MS)));
         WatchedKey {
@@ -159,7 +164,7 @@ impl TransactionRequest {
         }
     }
 
-    /// The first key that a command names.
+    /// The first key in the request's commands; `None` if no command names a key.
     pub fn first_key(&self) -> Option<KeyRef<'_>> {
         self.commands.iter().find_map(|command| {
             let args = command.args();
@@ -168,19 +173,20 @@ impl TransactionRequest {
         })
     }
 
-    /// An estimate of the memory that its arguments take, in bytes.
+    /// An estimate of the memory that the request's arguments and watched keys take, in bytes.
     pub fn memory_bytes(&self) -> usize {
         let arguments =
             self.commands.iter().map(|command| command.args().bytes() + ARGUMENT_BYTES * command.len());
         arguments.chain(self.watched.iter().map(|watched| watched.key.len() + ARGUMENT_BYTES)).sum()
     }
 
-    /// Whether one of its commands runs a script or a function.
+    /// Whether one of the request's commands runs a script or a function.
     pub fn runs_scripts(&self) -> bool {
         self.commands.iter().any(|command| table::lookup(command.get(0)).is_some_and(Command::runs_script))
     }
 
-    /// Whether no command needs the connection of its client.
+    /// Whether the request can run on another node or worker. It cannot if a command needs the client's
+    /// connection, or if the client caches what the commands read.
     fn is_forwardable(&self, cx: &CommandContext) -> bool {
         !cx.is_cached()
             && self.commands.iter().all(|command| {
@@ -211,7 +217,7 @@ impl TransactionRequest {
     }
 
     /// Runs the request in the group of contended requests. To make conflicting requests likely to reach the
-    /// same node, it goes to the primary with the lowest node ID among those of `keys`.
+    /// same node, each request goes to the node with the lowest ID among the primaries of its `keys`.
     pub async fn run_contended(&self, cx: &CommandContext, keys: &[KeyBuf]) -> Reply {
         let target = cx.worker().inspect(|core| {
             let primaries = keys.iter().map(|key| core.primary_of(key.key(), self.levels.quorum_mode));
@@ -355,8 +361,10 @@ impl TransactionRequest {
         })
     }
 
-    /// Encodes the receipts of its writes, then the changed keys if the sender tracks them, then `reply`. The
-    /// keys form a RESP array: an empty string, and then each key prefixed with its database number.
+    /// Encodes the response to a forwarded request. It consists of the receipts of the writes (how many
+    /// replicas have acknowledged them, for `WAIT`), then the changed keys if the sender tracks them, then
+    /// `reply`. The keys form a RESP array: an empty string, and then each key prefixed with its database
+    /// number.
     fn encode_reply(&self, cx: &CommandContext, reply: &Reply, out: &mut Vec<u8>) {
         cx.take_receipts().encode(out);
         if let Some(changed_keys) = &self.changed_keys {
@@ -386,14 +394,15 @@ impl TransactionRequest {
     }
 }
 
-/// The reply if the node that ran the transaction has not responded. The transaction may have written, so
-/// `WAIT` can no longer count any replica.
+/// The reply if the node that ran the transaction has not responded. The transaction may have written rows
+/// that no replica is known to hold, so a later `WAIT` on this connection reports 0 replicas.
 fn outcome_unknown(cx: &CommandContext) -> Reply {
     cx.add_receipts([Receipt::UNKNOWN]);
     OUTCOME_UNKNOWN.into()
 }
 
-/// The error for a queued command that its user is no longer allowed to run at EXEC.
+/// The error for a command that was allowed when it was queued, but that the user may no longer run at
+/// `EXEC`.
 fn acl_changed_error(denied: Denied) -> Reply {
     let reason = match denied {
         Denied::Command => "no permission to execute the command or subcommand",
@@ -492,7 +501,8 @@ impl Connections {
     }
 }
 
-/// Runs a transaction from another node. That node may know the transaction's ACL user before this one does.
+/// Runs a transaction that another node has forwarded. Its ACL user may be so new that this node has not
+/// loaded it yet, so an unknown user causes the ACL users to be reloaded first.
 async fn run_forwarded(cx: &CommandContext, txn: &Rc<TransactionRequest>) -> Reply {
     let users = &cx.shared().users;
     if txn.user.is_some_and(|user| !users.contains(user)) && !Box::pin(refresh(cx.worker(), users)).await {
@@ -501,7 +511,8 @@ async fn run_forwarded(cx: &CommandContext, txn: &Rc<TransactionRequest>) -> Rep
     transaction::run(cx, txn).await
 }
 
-/// Waits for `txn`, and periodically notifies the sender that it is still in progress.
+/// Waits for `txn`, and periodically notifies the node that forwarded it that the transaction is still in
+/// progress.
 async fn with_keepalives(
     worker: &Rc<Worker>,
     (link, request): (LinkId, RequestId),

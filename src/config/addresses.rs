@@ -62,8 +62,8 @@ impl Addresses {
         self.iter().find(|address| !is_loopback(address.ip)).unwrap_or(self.first).ip
     }
 
-    /// The address for local programs to connect to: loopback if it reaches a listener, or else the first
-    /// address.
+    /// The address for local programs to connect to: a loopback address if the list contains one, or contains
+    /// a wildcard such as `*`. Otherwise the first address.
     pub fn local_ip(&self) -> IpAddr {
         let loopback = self.iter().find_map(|address| match address.ip {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Some(Ipv4Addr::LOCALHOST.into()),

@@ -1,4 +1,5 @@
-//! Configuration errors. Each names the setting, its source and the expected value.
+//! Configuration errors. The error for a bad value names the setting, where the value came from, and what was
+//! expected.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -73,7 +74,7 @@ pub enum ConfigError {
     /// The parameter exists only for Redis compatibility and has a fixed value.
     #[error("{name} is fixed at '{value}' in Gyre")]
     Fixed { name: &'static str, value: String },
-    /// `maxmemory` cannot be set: Gyre splits it into `max-data` and `memory`.
+    /// `maxmemory` cannot be set: Gyre has two settings in its place, `max-data` and `memory`.
     #[error("Gyre stores keys on disk: use max-data to limit the data size, and memory to size the caches")]
     MaxMemory,
     /// `maxclients` exceeds what the open file limit allows.

@@ -2,9 +2,10 @@
 
 use std::fmt;
 
-/// The event classes followed by the channel types, in display order.
+/// Redis's flag letters in display order: the event classes, followed by the channel types `K` (keyspace) and
+/// `E` (keyevent). A letter's index is its bit in [`KeyEvents`].
 const LETTERS: &str = "g$lshzxetdnKE";
-/// Number of leading classes that the alias `A` covers.
+/// The alias `A` ("all") stands for this many letters at the start of [`LETTERS`].
 const ALL: usize = 10;
 /// The bits of `K` and `E`.
 const CHANNELS: u16 = 0b11 << 11;
@@ -28,7 +29,7 @@ impl KeyEvents {
         LETTERS.find(letter).is_some_and(|index| self.0 & 1 << index != 0)
     }
 
-    /// Whether any channel type is enabled. Checked for every command.
+    /// Whether any channel type is enabled. This is called for every command, so it must be cheap.
     #[inline]
     pub fn is_enabled(self) -> bool {
         self.0 & CHANNELS != 0

@@ -22,8 +22,8 @@ type ExplicitValues = BTreeMap<&'static str, (SettingSource, String)>;
 
 impl Config {
     /// Loads the configuration from, in order of precedence: `flags` (names without leading dashes), the
-    /// environment `variables` that start with `GYRE_`, the file that either one names as `config`, and the
-    /// defaults.
+    /// environment `variables` that start with `GYRE_`, the file named by `--config` or `GYRE_CONFIG`, and
+    /// the defaults.
     pub fn load(
         flags: impl IntoIterator<Item = (String, String)>,
         variables: impl IntoIterator<Item = (String, String)>,
@@ -53,8 +53,8 @@ impl Config {
 
         let mut config = Config { file, ..Config::default() };
         config.set_memory(memory::default_per_node(1));
-        // Apply in table order, not source order: some settings derive from earlier ones, such as `peer-port`
-        // from `port`.
+        // Apply the values in the order of `SETTINGS`, not in the order in which they were given: some
+        // settings derive from earlier ones, such as `peer-port` from `port`.
         for setting in SETTINGS {
             if let Some((origin, value)) = explicit.remove(setting.name) {
                 apply(&mut config, setting, &value, origin)?;
@@ -68,8 +68,8 @@ impl Config {
     }
 }
 
-/// The default worker count leaves one core free: a worker that shares its core with a memtable flush stalls
-/// all its clients for a scheduler time slice.
+/// The default worker count leaves one CPU core free for RocksDB's background work. If a worker had to share
+/// its core with a memtable flush, all of the worker's clients would wait for a scheduler time slice.
 pub(super) fn workers_default() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1))
 }

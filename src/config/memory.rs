@@ -1,4 +1,4 @@
-//! Detects the available memory and divides a node's memory budget among caches and memtables.
+//! Detects the available memory and divides the amount in the `memory` setting among caches and memtables.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,23 +9,30 @@ use super::Config;
 pub const MEMORY_MIN: usize = 32 << 20;
 /// Fixed overhead of a node in addition to caches and memtables, in bytes.
 const RESERVE_BYTES: usize = 128 << 20;
-/// By default, `memory` is what remains after the reserve, divided by this. The other half is left for
-/// transient allocations (clients, messages, flushes, compactions), allocator overhead and the OS page cache.
+/// By default, `memory` is the available memory minus [`RESERVE_BYTES`], divided by this. The other half is
+/// left for transient allocations (clients, messages, flushes, compactions), allocator overhead and the OS
+/// page cache.
 const DEFAULT_MEMORY_DIVISOR: usize = 2;
 /// Assumed physical memory if the OS does not report it, in bytes.
 const ASSUMED_MACHINE_BYTES: usize = 2 << 30;
-/// A memtable's size is `memory` divided by this. Up to three memtables can be full at a time.
+/// A memtable's size is `memory` divided by this, but at most [`MEMTABLE_MAX`].
 const MEMTABLE_DIVISOR: usize = 16;
+/// Number of memtables that can be full at a time.
 const MEMTABLES: usize = 3;
-/// Larger memtables do not speed up writes, and slow down crash recovery.
+/// Maximum derived size of a memtable, in bytes. Larger memtables do not speed up writes, and slow down crash
+/// recovery.
 const MEMTABLE_MAX: usize = 64 << 20;
-/// Tracking which keys exist takes additional memory: the row cache size divided by this.
+/// The key filter, which records which keys exist, takes the row cache's size divided by this, in addition to
+/// the row cache itself.
 const KEY_FILTER_DIVISOR: usize = 32;
-/// Access tracking for eviction takes 8 bytes per 128-byte key.
+/// The access statistics that eviction uses may take the size of the data divided by this. They need 8 bytes
+/// per key, which fits if a key and its value take 128 bytes on average.
 const ACCESS_TRACKING_DIVISOR: usize = 16;
-/// Requests in progress may hold this fraction of `memory`, in addition to it.
+/// The memory budget for requests in progress is `memory` divided by this. The budget is not part of
+/// `memory`, but comes on top of it.
 const REQUEST_BUDGET_DIVISOR: usize = 4;
-/// Minimum request budget: one value of the default `proto-max-bulk-len`, plus headroom.
+/// Minimum memory budget for requests: enough for one value as long as the default `proto-max-bulk-len` (512
+/// MiB), plus headroom.
 const REQUESTS_BYTES_MIN: usize = 640 << 20;
 
 /// Memory available to this process, in bytes: the smaller of physical memory and the tightest limit of an
@@ -50,19 +57,21 @@ impl Config {
         self.row_cache_size = caches / 3 * 2 / (1 + KEY_FILTER_DIVISOR) * KEY_FILTER_DIVISOR;
     }
 
-    /// Bytes allowed for tracking key accesses, if the eviction policy needs that. Not included in `memory`.
+    /// The size of the per-key access statistics, in bytes, if the eviction policy needs them. Not included
+    /// in `memory`.
     pub fn access_tracking_bytes(&self) -> usize {
         (self.max_data.min(self.memory) / ACCESS_TRACKING_DIVISOR).max(1 << 20)
     }
 
-    /// The memory that scripts, transactions, large replies and HTTP uploads in progress may hold together, in bytes.
+    /// The node's memory budget: the memory that scripts, transactions, large replies and HTTP uploads in
+    /// progress may hold together, in bytes.
     pub fn request_bytes_max(&self) -> usize {
         let longest_value = self.proto_max_bulk_len.saturating_add(self.proto_max_bulk_len / 4);
         (self.memory / REQUEST_BUDGET_DIVISOR).max(REQUESTS_BYTES_MIN).max(longest_value)
     }
 
     /// Total size limit of caches and memtables, in bytes. Equals `memory` unless one of the sizes was set
-    /// explicitly. Includes the row cache's existence information for uncached keys.
+    /// explicitly. Includes the key filter, which records which keys exist.
     pub fn total_cache_bytes(&self) -> usize {
         [
             MEMTABLES * self.memtable_size,
@@ -87,8 +96,9 @@ fn available_from(read: &dyn Fn(&Path) -> Option<String>) -> usize {
 }
 
 /// Paths of the memory limit files of the cgroups named in `groups` (the contents of `/proc/self/cgroup`) and
-/// of their ancestors. In a container without a cgroup namespace, the names are the host's, but the
-/// container's own cgroup is mounted as the root.
+/// of their ancestors. In a container without a cgroup namespace, `groups` contains the host's paths, which
+/// do not exist in the container. The container's own cgroup is mounted as the root there, so its limit is
+/// found as that of the last ancestor.
 fn limit_files(groups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {

@@ -52,7 +52,7 @@ pub const HTTP_PORT_OFFSET: u16 = 1_000;
 pub struct Config {
     /// The data directory. Created if missing.
     pub dir: PathBuf,
-    /// The addresses clients connect to.
+    /// The addresses on which the node listens for clients.
     pub bind: Addresses,
     /// The plaintext client port; 0 = disabled, so clients must use TLS.
     pub port: u16,
@@ -64,8 +64,8 @@ pub struct Config {
     pub peer_port: u16,
     /// Peer addresses of the seed nodes, used to discover the cluster. May include this node's own address.
     pub seeds: Vec<Endpoint>,
-    /// Replicas per key, used only when this node bootstraps a new cluster. Afterward the topology holds the
-    /// value.
+    /// Replicas per key, used only when this node bootstraps a new cluster. Afterward the replication factor
+    /// in the cluster's topology applies.
     pub replication_factor: usize,
     /// A fixed node ID. If unset, one is generated at the first start and persisted in `dir`.
     pub node_id: Option<NodeId>,
@@ -91,7 +91,8 @@ pub struct Config {
     pub requirepass: SecretString,
     /// Accept only loopback clients while no password is set.
     pub protected_mode: bool,
-    /// This node's PEM certificate chain, leaf first. Empty when unset, as are the next two paths.
+    /// This node's PEM certificate chain, leaf first. Empty when unset, like `tls_key_file` and
+    /// `tls_ca_cert_file`.
     pub tls_cert_file: PathBuf,
     /// The private key of the leaf certificate.
     pub tls_key_file: PathBuf,
@@ -112,7 +113,8 @@ pub struct Config {
     pub databases: usize,
     /// When acknowledged writes are synced to disk.
     pub appendfsync: FsyncPolicy,
-    /// Total budget for caches and memtables. The next three sizes are derived from it unless set explicitly.
+    /// Total memory for caches and memtables. `memtable_size`, `block_cache_size` and `row_cache_size` are
+    /// derived from it unless set explicitly.
     pub memory: usize,
     /// Size of a RocksDB memtable.
     pub memtable_size: usize,
@@ -120,11 +122,12 @@ pub struct Config {
     pub block_cache_size: usize,
     /// Size of the row cache, which holds the latest rows of keys.
     pub row_cache_size: usize,
-    /// Free disk space below which writes of values are rejected; 0 = a tenth of the disk, at most 2 GiB.
+    /// Free disk space below which all writes except deletes are rejected; 0 = a tenth of the disk, at most 2
+    /// GiB.
     pub disk_reserve: usize,
     /// Limit on the total size of keys and values; 0 = no limit.
     pub max_data: usize,
-    /// The eviction policy that applies at `max_data`.
+    /// The eviction policy that applies when the data reaches `max_data`.
     pub maxmemory_policy: EvictionPolicy,
     /// Maximum length of a request argument, and of a string that a command produces.
     pub proto_max_bulk_len: usize,
@@ -140,7 +143,7 @@ pub struct Config {
     pub read_consistency: Consistency,
     /// The write consistency level of a new connection.
     pub write_consistency: Consistency,
-    /// Whether a new connection uses sloppy quorums, in which fallback replicas count.
+    /// Whether a new connection uses sloppy quorums, in which fallbacks may replace replicas that are down.
     pub quorum_mode: QuorumMode,
     /// How long a node may be down before hints are no longer stored for it.
     pub hint_window_seconds: u64,
@@ -156,8 +159,8 @@ pub struct Config {
     pub tracking_table_max_keys: usize,
     /// The keyspace notifications to publish.
     pub notify_keyspace_events: KeyEvents,
-    /// Minimum age of a tombstone before GC, in seconds. All replicas must also have confirmed that they have
-    /// it.
+    /// Minimum age of a tombstone before GC, in seconds. In addition, all replicas must have confirmed that
+    /// they have the tombstone. `None` unless set explicitly; see [`Config::tombstone_grace_seconds()`].
     pub tombstone_grace_seconds: Option<u64>,
     /// Seconds between anti-entropy sessions with each peer; 0 = only on request, and for slots marked for
     /// repair.
@@ -166,7 +169,7 @@ pub struct Config {
     pub repair_rate: u32,
     /// Rate limit of streaming during ring transitions, in records per second sent and received by this node.
     pub streaming_rate: u32,
-    /// Seconds of downtime after which the other nodes replace a node; 0 = never.
+    /// Seconds of downtime after which a node is removed and its data re-replicated; 0 = never.
     pub replace_after_seconds: u64,
     /// The phi accrual failure detector's threshold, above which a peer is considered down.
     pub phi_threshold: f64,
@@ -180,7 +183,7 @@ pub struct Config {
     pub tls_http_port: u16,
     pub log_level: LogLevel,
     pub log_format: LogFormat,
-    /// How far a peer's clock may be ahead.
+    /// Maximum clock skew. A peer's message is rejected if its timestamp is further ahead than this.
     pub max_clock_drift_ms: u64,
     /// How long the coordinator waits for replicas before it replies `-TIMEOUT`.
     pub request_timeout_ms: u64,
@@ -299,8 +302,9 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The effective `tombstone-grace`. The default is shorter for a cache, which evicts keys as fast as they
-    /// are written and cannot keep those tombstones for days.
+    /// The effective `tombstone-grace`. The default is shorter if Gyre is used as a cache, with `max-data`
+    /// and an `allkeys-*` eviction policy. A full cache evicts keys as fast as they are written, and each
+    /// eviction leaves a tombstone, so the tombstones of several days would take too much space.
     pub fn tombstone_grace_seconds(&self) -> u64 {
         const CACHE_GRACE_SECONDS: u64 = 3_600;
         let is_cache = self.max_data > 0 && matches!(self.maxmemory_policy, EvictionPolicy::AllKeys(_));
@@ -321,14 +325,15 @@ impl Config {
         !self.tls_cluster_ca_cert_file.as_os_str().is_empty()
     }
 
-    /// Whether peers must authenticate as nodes, with the cluster secret or with a certificate from the
-    /// dedicated CA.
+    /// Whether peers must present a credential that clients do not have: the cluster secret, or a certificate
+    /// from the dedicated CA.
     pub fn has_peer_authentication(&self) -> bool {
         !self.cluster_secret.is_empty() || self.tls_cluster && self.has_cluster_ca()
     }
 
     /// The secret that both ends of a peer connection must know. Falls back to `requirepass` if peers have no
-    /// other authentication, because a peer can read and write all data.
+    /// other authentication, because a peer can read and write all data, and the peer port would otherwise be
+    /// a way around the password.
     pub fn peer_secret(&self) -> &SecretString {
         if self.has_peer_authentication() { &self.cluster_secret } else { &self.requirepass }
     }

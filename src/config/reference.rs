@@ -5,7 +5,7 @@ use super::table::SETTINGS;
 
 const DOCUMENT: &str = include_str!("../../docs/configuration.md");
 
-/// The expected rows of the Markdown table.
+/// The rows that the Markdown table in docs/configuration.md must have, one per setting.
 fn rows() -> String {
     let defaults = Config::default();
     let row = |setting: &super::table::Setting| {

@@ -50,7 +50,8 @@ impl Config {
     }
 
     /// Whether the setting has its default value. Some defaults derive from other settings or from the
-    /// machine, and writing them to the file would pin them.
+    /// machine, and if they were written to the file, they would no longer adapt when those settings or the
+    /// machine change.
     fn is_default(&self, setting: &Setting) -> bool {
         let is_same_as = |other: &Config| (setting.read)(self) == (setting.read)(other);
         match setting.name {
@@ -69,7 +70,8 @@ impl Config {
     }
 }
 
-/// Converts `text` to the most natural TOML type: an integer, an array for lists, or else a string.
+/// Converts `text` to the most natural TOML type: an array for `seeds`, an integer for a number that is not a
+/// secret, or else a string.
 fn toml_item(setting: &Setting, text: &str) -> Item {
     if setting.name == "seeds" {
         return value(text.split(',').filter(|seed| !seed.is_empty()).collect::<Array>());
@@ -94,6 +96,7 @@ fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     written.and_then(|()| fs::File::open(directory)?.sync_all())
 }
 
+/// Creates the file `temporary` with the permissions of the file `old`, writes `bytes` to it, and syncs it.
 fn write_new(temporary: &Path, old: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = fs::File::create(temporary)?;
     file.set_permissions(fs::metadata(old)?.permissions())?;

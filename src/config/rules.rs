@@ -18,14 +18,16 @@ editing the Gyre configuration file, and setting the protected mode option to 'n
 password with '--requirepass'. NOTE: You only need to do one of the above things in order for the server to start \
 accepting connections from the outside.";
 
-/// Whether a client at `peer` is rejected with [`PROTECTED_MODE_TEXT`]: protected mode is on, no password is
-/// set, and the client is not on loopback.
+/// Whether a client with the address `client_ip` is rejected with [`PROTECTED_MODE_TEXT`]: protected mode is
+/// on, no password is set, and the client is not on loopback.
 pub fn protected_mode_denies(config: &Config, peer: IpAddr) -> bool {
     config.protected_mode && config.requirepass.is_empty() && !is_loopback(peer)
 }
 
-/// The effective addresses of the peer port: `peer-bind`, or else `bind`. Restricted to loopback unless peers
-/// are authenticated, because the peer port gives read and write access to all data.
+/// The effective addresses of the peer port: `peer-bind`, or else `bind`. The peer port gives read and write
+/// access to all data, so it is restricted to loopback unless peers are authenticated. Without
+/// authentication, a non-loopback `bind` is replaced with 127.0.0.1, and a non-loopback `peer-bind` is an
+/// error.
 pub fn peer_bind(config: &Config) -> Result<Addresses, ConfigError> {
     let configured = config.peer_bind.as_ref().unwrap_or(&config.bind);
     match &config.peer_bind {
@@ -167,7 +169,7 @@ mod tests {
         let mut config = Config { peer_bind: Some(REMOTE_IP.into()), tls_cluster: true, ..Config::default() };
         (config.tls_cert_file, config.tls_key_file) = ("crt".into(), "key".into());
         config.tls_ca_cert_file = "all".into();
-        assert!(check(&config).is_err(), "clients have certificates from this CA too");
+        assert!(check(&config).is_err(), "a CA that also issues client certificates cannot authenticate nodes");
         config.tls_cluster_ca_cert_file = "all".into();
         assert!(check(&config).is_err(), "the node CA is the same as the client CA");
         config.tls_cluster_ca_cert_file = "nodes".into();

@@ -14,6 +14,7 @@ use super::memory::MEMORY_MIN;
 use super::value::{ClientMode, LogFormat, LogLevel, SecretString, TlsClientAuth, endpoint, size, yes_no};
 use super::{Addresses, Config, KeyEvents, PEER_PORT_OFFSET};
 
+/// One entry of [`SETTINGS`].
 pub struct Setting {
     /// The name, in kebab case.
     pub name: &'static str,
@@ -21,7 +22,7 @@ pub struct Setting {
     pub value_name: &'static str,
     /// One line of help.
     pub help: &'static str,
-    /// A description of the valid values, which completes "it must be".
+    /// A description of the valid values, for the error message "bad value for …; it must be {expected}".
     pub expected: &'static str,
     /// Whether CONFIG SET may change the setting at runtime.
     pub runtime: bool,
@@ -32,7 +33,8 @@ pub struct Setting {
 }
 
 impl Setting {
-    /// Whether the value is a secret, which must never be logged or copied from one source to another.
+    /// Whether the value is a secret, which must never be logged, or copied from a flag or environment
+    /// variable into the config file.
     pub fn is_secret(&self) -> bool {
         matches!(self.name, "requirepass" | "cluster-secret" | "cluster-secret-secondary")
     }
@@ -55,8 +57,9 @@ pub fn find(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.name.eq_ignore_ascii_case(name))
 }
 
-/// Builds a row of [`SETTINGS`] from: name, value placeholder, valid values, `runtime` or `start` (whether
-/// CONFIG SET may change it), help, getter and setter.
+/// Builds a [`Setting`]. The arguments are its `name`, `value_name` and `expected`, then the word `runtime`
+/// (`CONFIG SET` may change the setting) or `start` (it can be set only at startup), and then its `help`,
+/// `read` and `write`.
 macro_rules! setting {
     ($name:literal $value:literal $expected:literal $when:ident, $help:literal, $read:expr, $write:expr) => {
         Setting {
@@ -73,7 +76,8 @@ macro_rules! setting {
     (@runtime start) => { false };
 }
 
-/// Builds a row that maps directly to one field, given a formatter and a parser.
+/// Like `setting!`, for a setting that maps directly to one field of [`Config`]. Instead of `read` and
+/// `write`, it takes the field, a formatter and a parser.
 macro_rules! plain {
     ($name:literal $value:literal $expected:literal $when:ident, $help:literal, $field:ident,
      $show:expr, $parse:expr) => {
@@ -168,9 +172,9 @@ pub static SETTINGS: &[Setting] = &[
     plain!("appendfsync" "POLICY" "always, everysec or no" start,
         "When writes are synced to disk: always (before the reply), everysec (within a second) or no (left to the OS)",
         appendfsync, show_fsync, fsync),
-    // Must precede the sizes derived from it, so that explicit sizes override the derived ones.
+    // `memory` must precede the sizes derived from it, so that explicit sizes override the derived ones.
     setting!("memory" "SIZE" "a size of at least 32mb, such as 4gb" start,
-        "Total memory for caches and memtables; determines the defaults of the next three sizes",
+        "Total memory for caches and memtables; determines the defaults of memtable-size, block-cache-size and row-cache-size",
         |config| config.memory.to_string(),
         |config, text| { config.set_memory(size_at_least(text, MEMORY_MIN)?); Some(()) }),
     plain!("memtable-size" "SIZE" "a size of at least 1mb, such as 64mb" start, "Size of one RocksDB memtable",
@@ -178,7 +182,7 @@ pub static SETTINGS: &[Setting] = &[
     plain!("block-cache-size" "SIZE" "a size of at least 1mb, such as 128mb" start, "Size of RocksDB's block cache",
         block_cache_size, show, |text| size_at_least(text, 1 << 20)),
     plain!("row-cache-size" "SIZE" "a size such as 256mb; 0 turns the cache off" start,
-        "Size of the row cache; the filter of existing keys takes an additional 1/32 of this size", row_cache_size, show, size),
+        "Size of the row cache; the filter that records which keys exist takes an additional 1/32 of this size", row_cache_size, show, size),
     plain!("disk-reserve" "SIZE" "a size such as 2gb; 0 means 10% of the disk, at most 2gb" runtime,
         "Free disk space below which the node rejects all writes except deletes; it warns at twice this value. 0 means 10% of the disk, \
          at most 2 GiB",
@@ -230,7 +234,7 @@ pub static SETTINGS: &[Setting] = &[
         "Maximum total size of the hints on this node; beyond it, missed writes are left to anti-entropy", max_hint_bytes,
         show, size),
     plain!("hint-replay-rate" "N" "a number of keys per second from 1 to 1000000" runtime,
-        "Rate limit of hinted handoff in keys per second, both for each sender and in total for each recipient", hint_replay_rate, show,
+        "Rate limit of hinted handoff in keys per second; it applies to what each node sends, and to the total that each node receives", hint_replay_rate, show,
         |text| integer_in_range(text, 1, 1_000_000)),
     plain!("ttl-sweep-interval" "SECONDS" "a number of seconds from 1 to 86400" runtime,
         "Interval between passes of the expiry sweeper, which frees the values of expired keys", ttl_sweep_interval_seconds, show,
@@ -240,7 +244,7 @@ pub static SETTINGS: &[Setting] = &[
         |config| config.tombstone_grace_seconds().to_string(),
         |config, text| { config.tombstone_grace_seconds = Some(integer_in_range(text, 10, 315_360_000)?); Some(()) }),
     plain!("repair-interval" "SECONDS" "a number of seconds; 0 means never" runtime,
-        "Interval between anti-entropy sessions with each peer; with 0, they run only on request and after a hint was dropped",
+        "Interval between anti-entropy sessions with each peer; with 0, sessions run only on request and after a hint was dropped",
         repair_interval_seconds, show, seconds),
     plain!("repair-rate" "N" "a number of records per second from 1 to 1000000" runtime,
         "Rate limit of anti-entropy, in records per second that this node sends and receives", repair_rate, show,
@@ -252,7 +256,7 @@ pub static SETTINGS: &[Setting] = &[
         "Downtime after which a node is removed and its data re-replicated; 0 means never. Must be the same on all nodes",
         replace_after_seconds, show, seconds),
     plain!("phi-threshold" "PHI" "a number from 1 to 64" runtime,
-        "Phi accrual threshold above which a peer is marked down; each unit is 2.3 mean heartbeat intervals without a heartbeat",
+        "Phi accrual threshold above which a peer is marked down; while a peer is silent, phi rises by 1 every 2.3 mean heartbeat intervals",
         phi_threshold, show, |text: &str| text.parse().ok().filter(|phi| (1.0..=64.0).contains(phi))),
     plain!("gossip-interval" "MS" "a number of milliseconds from 10 to 60000" runtime,
         "Interval between gossip rounds; must be the same on all nodes", gossip_interval_ms, show,
@@ -265,13 +269,13 @@ pub static SETTINGS: &[Setting] = &[
     |config| config.http_port().unwrap_or(0).to_string(),
     |config, text| { config.http_port = Some(text.parse().ok()?); Some(()) }),
     plain!("tls-http-port" "PORT" "a port, 0 to 65535" start,
-        "HTTPS port for the same endpoints, on the bind addresses; 0 disables it", tls_http_port, show, |text: &str| text.parse().ok()),
+        "HTTPS port for the same endpoints as http-port, on the bind addresses; 0 disables it", tls_http_port, show, |text: &str| text.parse().ok()),
     plain!("log-level" "LEVEL" "error, warn, info, debug or trace" runtime, "Log verbosity", log_level,
         |level: &LogLevel| level.name().to_string(), LogLevel::parse),
     plain!("log-format" "FORMAT" "text or json" start, "Format of log lines", log_format,
         |format: &LogFormat| format.name().to_string(), LogFormat::parse),
     plain!("max-clock-drift" "MS" "a number of milliseconds from 1 to 3600000" start,
-        "Maximum clock skew; a node beyond it uses the majority's time, and messages with a timestamp further ahead are rejected",
+        "Maximum clock skew; a node whose clock is off by more uses the majority's time, and messages with a timestamp further ahead than this are rejected",
         max_clock_drift_ms, show, |text| integer_in_range(text, 1, 3_600_000)),
     plain!("request-timeout-ms" "MS" "a number of milliseconds from 10 to 600000" start,
         "How long the coordinator waits for replicas before it replies TIMEOUT", request_timeout_ms, show, |text| integer_in_range(text, 10, 600_000)),
@@ -299,9 +303,10 @@ pub static SETTINGS: &[Setting] = &[
         |text| integer_in_range(text, 0, i64::MAX.unsigned_abs())),
 ];
 
-/// Changes a client port, and updates the peer port if it still has its derived default.
+/// Calls `change`, which sets `port` or `tls-port`, and updates the peer port if it still has its derived
+/// default.
 fn set_client_port(config: &mut Config, change: impl FnOnce(&mut Config)) {
-    // 0 means that the derived port is out of range; `rules::check` then requires an explicit one.
+    // 0 means that the derived port is out of range; `rules::check` then requires an explicit `peer-port`.
     let derived_port = |config: &Config| config.client_port().checked_add(PEER_PORT_OFFSET).unwrap_or(0);
     let is_derived = config.peer_port == derived_port(config);
     change(config);
@@ -348,6 +353,7 @@ pub fn show_fsync(policy: &FsyncPolicy) -> String {
     .to_string()
 }
 
+/// Formats an optional setting. An unset one becomes the empty string.
 fn optional<T: ToString>(value: &Option<T>) -> String {
     value.as_ref().map(T::to_string).unwrap_or_default()
 }
@@ -381,6 +387,7 @@ fn secret(text: &str) -> Option<SecretString> {
     Some(SecretString::new(text))
 }
 
+/// Parses a rack name. Cluster names follow the same rules.
 fn rack(text: &str) -> Option<String> {
     let is_valid = text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_graphic());
     is_valid.then(|| text.to_string())
@@ -424,7 +431,8 @@ mod tests {
 
     use super::*;
 
-    /// One valid and two invalid values for each setting.
+    /// One valid and two invalid values for each setting. Secrets and file paths have no invalid values, so
+    /// their empty strings are placeholders, which the test skips.
     const EXAMPLES: &[(&str, &str, [&str; 2])] = &[
         ("dir", "/var/lib/gyre", ["", ""]),
         ("bind", "10.0.0.1", ["host", "10.0.0"]),
@@ -511,10 +519,10 @@ mod tests {
             let mut config = Config::default();
             assert_eq!((setting.write)(&mut config, good), Some(()), "{name} {good}");
             let formatted = (setting.read)(&config);
-            // A node ID is displayed with 24 more digits.
+            // A node ID may be given as 16 hex digits, but is displayed with 40, as in Redis Cluster.
             assert!(
                 formatted == *good || (*name == "node-id" && formatted.starts_with(good)),
-                "{name} reads {formatted}"
+                "{name} is formatted as {formatted}"
             );
             let accepts_empty = setting.is_secret() || setting.name.ends_with("-file");
             let invalid = bad.iter().filter(|text| !(text.is_empty() && accepts_empty));

@@ -4,7 +4,7 @@ use std::fmt;
 
 use gyre_cluster::topology::Endpoint;
 
-/// A password: compared in constant time and never shown by `Debug`.
+/// A password or shared secret. `Debug` never shows its text.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct SecretString(String);
 
@@ -30,7 +30,8 @@ impl fmt::Debug for SecretString {
     }
 }
 
-/// Parses `host`, `host:port`, `[v6]` or `[v6]:port`. The port defaults to `default_port`.
+/// Parses `host` or `host:port`. An IPv6 address must be in brackets, as in `[::1]:7000`. The port defaults
+/// to `default_port`.
 pub fn endpoint(text: &str, default_port: u16) -> Option<Endpoint> {
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => {
@@ -81,8 +82,8 @@ impl Default for OutputLimits {
 }
 
 impl OutputLimits {
-    /// Parses one or more groups of `class hard soft seconds`. Omitted classes keep their limits. Redis's
-    /// `replica` class is accepted and ignored, because Gyre has no such clients.
+    /// Parses one or more groups of `class hard soft seconds`. Omitted classes keep the limits that they have
+    /// in `self`. Redis's `replica` class is accepted and ignored, because Gyre has no such clients.
     pub fn parse(self, text: &str) -> Option<OutputLimits> {
         let mut limits = self;
         let fields: Vec<&str> = text.split_whitespace().collect();
@@ -118,7 +119,7 @@ impl fmt::Display for OutputLimits {
 /// The server mode that HELLO and INFO report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientMode {
-    /// `redis_mode:standalone`, `cluster_enabled:0`: drivers do not switch to cluster mode.
+    /// `redis_mode:standalone`, `cluster_enabled:0`: client libraries do not switch to cluster mode.
     Standalone,
     /// `redis_mode:cluster`, `cluster_enabled:1`.
     Cluster,

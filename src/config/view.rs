@@ -1,4 +1,5 @@
-//! CONFIG GET and CONFIG SET, over Gyre's settings and the Redis parameters that clients and tools expect.
+//! `CONFIG GET` and `CONFIG SET`. Their *parameters* are Gyre's settings, plus the Redis parameters that
+//! clients and tools expect to exist.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,8 @@ use super::table::{SETTINGS, Setting, find};
 use super::value::{ClientMode, LogLevel};
 
 /// Redis parameters that have a fixed value in Gyre. Setting one to that value succeeds; any other value
-/// fails, so that a client that requests a snapshot every minute, for example, is not misled.
+/// fails. Otherwise a client that uses `save` to request a snapshot every minute, for example, would believe
+/// that Gyre takes them.
 const FIXED: &[(&str, &str)] = &[
     ("active-expire-effort", "1"),
     ("activedefrag", "no"),
@@ -154,7 +156,7 @@ impl Config {
     }
 }
 
-/// The target of a CONFIG SET parameter name.
+/// What a parameter name in `CONFIG SET` refers to.
 enum Parameter {
     /// A Redis parameter and its only allowed value.
     Fixed(&'static str, String),

@@ -1,8 +1,8 @@
 //! Cluster membership during bootstrap and join: installs the topology, sends it to each newly connected
 //! peer, and replies to join requests.
 //!
-//! Later changes spread by gossip, because broadcasting them to all peers would send gigabytes in a cluster
-//! of a thousand nodes.
+//! Later changes of the topology spread by gossip, because broadcasting each new topology to all peers would
+//! send gigabytes in a cluster of a thousand nodes.
 
 use std::rc::Rc;
 
@@ -32,8 +32,9 @@ pub(super) fn options(node: &Node) -> Result<BootstrapOptions, StorageError> {
     })
 }
 
-/// Makes this node a member of the cluster of `topology`, under its current address. `lost_incarnation` is set if the
-/// node reclaims its identity after losing its disk; it then continues with an incarnation above that one.
+/// Makes this node a member of the cluster of `topology`, under its current address. If the node has lost its
+/// disk and reclaims its previous ID, `lost_incarnation` is the last incarnation number that the cluster
+/// knows for that ID. The node then continues with a higher number.
 pub(super) fn join(node: &Node, mut topology: Topology, lost_incarnation: Option<u64>) {
     if let Some(incarnation) = lost_incarnation {
         tracing::warn!(
@@ -49,8 +50,8 @@ pub(super) fn join(node: &Node, mut topology: Topology, lost_incarnation: Option
         return node.stop_with_error(&format!("cannot update this node's entry in the topology: {error}"));
     }
     for db in 0..=u8::MAX {
-        // Keep the store's flush versions, so that flushed keys stay deleted when a copied data directory
-        // becomes a new cluster.
+        // Copy the store's flush versions into the topology, so that flushed keys stay deleted when a new
+        // cluster is bootstrapped from a copied data directory.
         topology.raise_flush_version(db, node.store.flush_version(db));
     }
     let (members, id) = (topology.members.len(), topology.cluster_id);
@@ -111,9 +112,9 @@ fn encoded(message: &BootstrapMessage) -> Vec<u8> {
     bytes
 }
 
-/// Sends the topology to a newly connected `peer`. Gossip would do so if the topologies differ, but not for
-/// an expired member or a node started from a stale data directory. Such a node must learn its status before
-/// the others accept its messages.
+/// Sends the topology to a newly connected `peer`. Gossip normally exchanges topologies that differ, but that
+/// does not work for an expired member or a node started from a stale data directory. The other nodes reject
+/// the messages of such a node until it has learned its status from the topology.
 pub(super) fn send_topology(worker: &Rc<Worker>, peer: &AuthenticatedPeer) {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return };
@@ -122,7 +123,8 @@ pub(super) fn send_topology(worker: &Rc<Worker>, peer: &AuthenticatedPeer) {
         let (clock, bytes) = (tick.node.clock.now(), topology.encode());
         tick.shell.outboxes.send(id, &Message::Topology { bytes: &bytes }, clock);
         if peer.identity.cluster_id == 0 {
-            // A node that lost its disk must learn of this cluster before it bootstraps a new one.
+            // The peer belongs to no cluster. It may be a member that has lost its disk, and would bootstrap
+            // a second cluster unless it learns of this one.
             send(tick, id, &BootstrapMessage::Formed { cluster_id: topology.cluster_id });
         }
     });

@@ -5,7 +5,8 @@ use gyre_cluster::clock::agreement::{ClockState, ClockVerdict, Skew};
 use gyre_cluster::control::ControlStatus;
 use gyre_cluster::time::Now;
 
-/// Logs the result of comparing this node's wall clock with those of its peers.
+/// Logs the result of comparing this node's wall clock with those of its peers. The log field `votes` is the
+/// number of clocks compared, including this node's.
 pub(super) fn log_judgement(judgement: ClockVerdict) {
     let ClockVerdict { votes, state, .. } = judgement;
     match explain(judgement) {
@@ -64,6 +65,8 @@ fn explain(judgement: ClockVerdict) -> Option<String> {
     }
 }
 
+/// Formats an offset as "5 ms ahead of" or "5 ms behind". The caller appends what the clock was compared
+/// with.
 fn format_offset(ahead_us: i64) -> String {
     let ms = ahead_us.unsigned_abs() / 1_000;
     format!("{ms} ms {}", if ahead_us < 0 { "behind" } else { "ahead of" })

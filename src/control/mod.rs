@@ -3,8 +3,9 @@
 //! heartbeat.
 //!
 //! When the failure detector suspects a silent peer, the connections to it are closed. Otherwise, after a
-//! network partition heals, the next TCP retransmission could be a minute away, and a process that was paused
-//! would find minutes of stale requests. New connections recover immediately.
+//! network partition heals, the next TCP retransmission could be a minute away, and a peer whose process was
+//! paused would, on resuming, find minutes' worth of stale requests in its sockets. New connections recover
+//! immediately.
 
 mod bootstrap;
 pub mod clocks;
@@ -50,27 +51,30 @@ use crate::worker::tick::blocking;
 const STATUS_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a decommissioned node keeps serving its clients before it exits.
 const EXIT_DELAY: Duration = Duration::from_secs(10);
-/// The worker whose coordinator replays hints, and which notifies clients of changes: the first worker that
-/// serves clients.
+/// The index of the worker that replays hints, deletes expired keys, evicts keys and sends cache
+/// invalidations on behalf of the control plane. It is the first worker that serves clients.
 const BACKGROUND_WORKER: usize = 1;
 
 /// The control plane of this process.
 struct ControlShell {
     worker: Rc<Worker>,
     core: RefCell<Control>,
-    /// New non-seed nodes that already have a dial task.
+    /// The ID and address of each node that was discovered during bootstrap, other than the seeds, and for
+    /// which a task already maintains a connection.
     dialed: RefCell<HashSet<(NodeId, String)>>,
     /// Wakes the timer task, because an input may have moved the next deadline earlier.
     timer_wakeup: Notify,
     status_refreshed_at: Cell<Option<Instant>>,
+    /// Whether the shutdown that follows this node's decommissioning has been scheduled.
     is_leaving: Cell<bool>,
 }
 
 /// Starts the control plane on `worker`, which must not serve clients.
 pub fn start(worker: &Rc<Worker>) {
     let node = worker.node();
-    // A previous process may have stored a topology that expires this member, and exited before it wrote the
-    // rejoin file. No topology change would trigger the check again.
+    // A previous process may have stored a topology that marks this node as expired, and exited before it
+    // wrote the rejoin file (see `rejoin`). The check otherwise runs only when the topology changes, which
+    // might never happen.
     rejoin::start_if_expired(node);
     let mut effects = Vec::new();
     let (store, clock) = (Arc::clone(&node.store), Arc::clone(&node.clock));
@@ -160,6 +164,7 @@ fn options(node: &Node, bootstrap_options: Option<BootstrapOptions>) -> ControlO
     }
 }
 
+/// The current time, settings and node state, which the core receives with each input.
 fn node_snapshot(worker: &Worker) -> ControlContext {
     let node = worker.node();
     ControlContext {
@@ -200,7 +205,8 @@ fn settings(config: &Config) -> ControlSettings {
 }
 
 impl ControlShell {
-    /// The timer loop: ticks the core at each deadline. Never returns.
+    /// The timer loop: passes [`ControlInput::Tick`] to the core whenever the core's next deadline is
+    /// reached. Never returns.
     async fn run_timer(self: Rc<Self>) {
         loop {
             let wait = self.core.borrow().next_deadline().since(self.worker.now().mono);
@@ -219,9 +225,11 @@ impl ControlShell {
         }
     }
 
+    /// Passes `input` to the core, and executes the resulting effects.
     fn input(self: &Rc<Self>, input: ControlInput) {
         let (node, snapshot) = (self.worker.node(), node_snapshot(&self.worker));
-        // Refresh the status immediately after a repair request, so that the caller sees the repair start.
+        // Refresh the status immediately after a repair request, so that the client that made the request
+        // sees that the repair has started.
         let is_repair_request = matches!(input, ControlInput::Repair | ControlInput::RepairEverywhere(_));
         let mut effects = Vec::new();
         let mut core = self.core.borrow_mut();
@@ -347,8 +355,8 @@ async fn replay(worker: Rc<Worker>, target: NodeId, hint: Hint) {
     worker.node().notify_control(ControlInput::Replayed { target, hint, record });
 }
 
-/// Whether the hint is left to anti-entropy. A collection that does not fit in memory is not handed off: its
-/// slot is marked for repair instead, and anti-entropy sends the differences page by page.
+/// If the hint's key is a collection that does not fit in memory, marks its slot for repair and returns
+/// `true`. Such a key is not handed off: anti-entropy sends the differences instead, page by page.
 async fn defer_to_anti_entropy(store: &Arc<Store>, hint: &Hint) -> bool {
     if !matches!(store.try_read_versions(hint.key()), Ok(None)) {
         return false;
@@ -359,6 +367,7 @@ async fn defer_to_anti_entropy(store: &Arc<Store>, hint: &Hint) -> bool {
         .await
 }
 
+/// Records whether the data has reached `max-data` and nothing more can be evicted, and logs any change.
 fn set_over_limit(node: &Node, is_over_limit: bool) {
     match (node.is_over_limit.swap(is_over_limit, Ordering::Relaxed), is_over_limit) {
         (false, true) => tracing::warn!(
@@ -426,16 +435,19 @@ async fn exit_after_decommission() {
     let _ = signal_hook::low_level::raise(signal_hook::consts::SIGTERM);
 }
 
-/// Fences every worker, so that it rejects requests from epochs before `epoch`, and notifies the control
-/// plane once all previously accepted writes are stored. If a worker cannot be fenced yet, there is no
-/// notification and the control plane retries.
+/// Fences every worker, so that it rejects requests that were routed by the ring of an epoch before `epoch`.
+/// Notifies the control plane once all previously accepted writes are stored.
+///
+/// A worker cannot be fenced while a local operation or a peer still uses an older ring; with `is_forced`,
+/// peers are disregarded. If a worker cannot be fenced yet, there is no notification and the control plane
+/// retries.
 async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
     let (sender, mut results) = tokio::sync::mpsc::unbounded_channel();
     node.on_every_worker(move |worker| {
         let is_fenced = worker.step(|tick| tick.core.fence(epoch, is_forced));
         let (worker, sender) = (Rc::clone(worker), sender.clone());
         // Accepted rows are committed at the end of this event-loop iteration. Large rows are stored
-        // serially, under a lock.
+        // separately, one at a time under `large_row_lock`, so acquiring that lock waits for them.
         spawn_local(async move {
             worker.tick_ended().await;
             drop(worker.node().large_row_lock.lock().await);
@@ -451,7 +463,8 @@ async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
     }
 }
 
-/// Installs a ring plan that the owners have decided by Paxos.
+/// Stores `plan` in the topology, unless the topology already has it or a newer one. A plan describes the
+/// ring and the step of any ring transition in one epoch, as the owners have decided them by Paxos.
 async fn install_plan(node: Arc<Node>, plan: Plan) {
     let (epoch, owners) = (plan.epoch, plan.layout.owners.len());
     let step = plan.phase().map_or("done", TransitionPhase::name);
@@ -522,6 +535,8 @@ fn log_event(node: &Node, event: &ControlEvent) {
             tracing::warn!(%peer, "rejected a malformed {context} message");
         }
         ControlEvent::PaxosFailed(round) => {
+            // The log field `empty` counts the owners that cannot vote, because they have restarted with an
+            // empty disk.
             let empty =
                 round.rejected.values().filter(|reason| **reason == PaxosRejection::NotAVoter).count();
             tracing::warn!(

@@ -1,14 +1,14 @@
 //! Rejoin of an expired member: a node that was down for longer than `tombstone-grace` comes back with an
 //! empty store.
 //!
-//! The topology marks the member as expired, and peers reject all its messages except its own topology. The
-//! node receives the current topology from the first peer that it reaches. It then saves its identity in the
-//! file `rejoin` in its data directory, shuts down gracefully and re-executes itself. The new process renames
-//! the `store` directory to `store.expired-N`, where N is the new incarnation, and starts as the same member
-//! with an empty store.
+//! The topology marks the member as expired, and peers reject all messages from it, except those in which it
+//! sends its topology. The node receives the current topology from the first peer that it reaches. It then
+//! saves its identity in the file `rejoin` in its data directory, shuts down gracefully and re-executes
+//! itself. The new process renames the `store` directory to `store.expired-N`, where N is the new
+//! incarnation, and starts as the same member with an empty store.
 //!
-//! Nothing is deleted: the operator inspects and removes the old store. After a crash, the steps are repeated
-//! for as long as the file exists. Its format is:
+//! Nothing is deleted: the operator inspects and removes the old store. The `rejoin` file is removed last, so
+//! after a crash the next process finds it and repeats the remaining steps. The file's format is:
 //!
 //! ```text
 //! "gyre rejoin 1\n" | node, incarnation, clock: u64 | the topology                   little-endian
@@ -60,8 +60,8 @@ pub fn start_if_expired(node: &Node) {
     let _ = signal_hook::low_level::raise(signal_hook::consts::SIGTERM);
 }
 
-/// If a rejoin is pending in `dir`, moves the expired store aside and returns the rejoin. Must be called
-/// before the store is opened.
+/// If a rejoin is pending in `dir`, moves the expired store aside and returns the contents of the rejoin
+/// file. Must be called before the store is opened.
 ///
 /// # Errors
 /// [`StartupError`] if the directory cannot be modified, or the rejoin file is corrupt.
@@ -100,7 +100,8 @@ impl Rejoin {
     /// Initializes the empty `store` with this member's identity, and removes the rejoin file.
     pub fn finish(&self, store: &Store, dir: &Path) -> Result<(), StartupError> {
         store.meta_put(META_NODE_ID, &self.node.0.to_be_bytes())?;
-        // The rest of startup increments the incarnation.
+        // Store one less than the new incarnation number, because `LocalIdentity::load` increments it later
+        // during startup.
         store.meta_put(META_INCARNATION, &(self.incarnation - 1).to_be_bytes())?;
         store.meta_put(META_TOPOLOGY, &self.topology.encode())?;
         store.persist_clock(self.clock)?;

@@ -65,8 +65,9 @@ impl DetachedStream {
         match self {
             DetachedStream::Plain(socket) => Ok(NetStream::Plain(TcpStream::from_std(socket)?)),
             DetachedStream::Tls(mut tls) => {
-                // Register a duplicate descriptor here. Dropping the original deregisters it from the
-                // previous runtime.
+                // The TLS stream's socket is still registered with the previous thread's runtime. Replace it
+                // with a duplicate of its descriptor that is registered with this thread's runtime. Dropping
+                // the original socket deregisters it.
                 let (socket, _) = tls.get_mut();
                 *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
                 Ok(NetStream::Tls(tls))
@@ -126,8 +127,8 @@ impl AsyncRead for StreamReader {
         match self.get_mut() {
             StreamReader::Plain(socket) => Pin::new(socket).poll_read(cx, buffer),
             StreamReader::Tls(tls) => match Pin::new(&mut *tls.borrow_mut()).poll_read(cx, buffer) {
-                // Treat a close without TLS `close_notify` as a normal EOF. Requests and frames are
-                // self-delimiting, so truncation is still detected.
+                // Treat a close without TLS `close_notify` as a normal EOF. Client requests and peer messages
+                // state their own length or have a terminator, so a truncated one is still detected.
                 Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                     Poll::Ready(Ok(()))
                 }

@@ -3,7 +3,7 @@
 use crate::config::{Config, memory, peer_bind};
 use crate::worker::node::Node;
 
-/// Logs the node's identity, listening addresses, memory budget and security warnings.
+/// Logs the node's identity, listening addresses, cache sizes and security warnings.
 pub fn log(node: &Node) {
     let config = node.config.load();
     let peers = peer_bind(&config).map_or_else(|_| String::new(), |address| address.to_string());

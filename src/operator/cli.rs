@@ -21,7 +21,8 @@ const NODE_HELP: &str = "The node's ID, a unique prefix of the ID, or its addres
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 
 /// Runs the program with this process's arguments and environment. `serve` runs a node until it exits; its
-/// second argument is `--new-cluster`, which bootstraps a new cluster from the existing data directory.
+/// second argument tells whether `--new-cluster` was given. That flag bootstraps a new cluster from the
+/// existing data directory.
 pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
     let matches = command().get_matches();
     let result =
@@ -92,7 +93,8 @@ pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
     }
 }
 
-/// Loads the configuration from the flags, `variables` and the config file that they name.
+/// Loads the configuration from the flags, `variables` and the config file that `--config` or `GYRE_CONFIG`
+/// names.
 fn config(
     matches: &ArgMatches,
     variables: impl IntoIterator<Item = (OsString, OsString)>,
@@ -102,8 +104,8 @@ fn config(
         let values: Vec<&str> = matches.get_many::<String>(name)?.map(String::as_str).collect();
         Some((name.to_string(), values.join(",")))
     });
-    // No setting accepts invalid UTF-8. Convert lossily, so that such a value is reported by name like any
-    // other bad value.
+    // No setting accepts invalid UTF-8. Convert lossily, so that such a value gets the usual error, which
+    // names the setting.
     let text = |text: OsString| text.to_string_lossy().into_owned();
     Config::load(flags, variables.into_iter().map(|(name, value)| (text(name), text(value))))
 }
@@ -118,6 +120,7 @@ fn dev_options(matches: &ArgMatches) -> dev::DevOptions {
     }
 }
 
+/// A client for the node that `--host` and `--port` specify.
 fn target(matches: &ArgMatches) -> status::NodeClient {
     let password = matches.get_one::<String>("password").cloned();
     status::NodeClient {
@@ -314,7 +317,7 @@ fn restore_command() -> Command {
     let allow_resurrection =
         Arg::new("allow-resurrection").long("allow-resurrection").action(ArgAction::SetTrue);
     target_command("restore", "Restore a backup into a cluster; later writes and deletes take precedence")
-        .arg(directory_argument("A backup, or a directory of backups to restore the newest one from"))
+        .arg(directory_argument("A backup, or a directory of backups, of which the newest is restored"))
         .arg(allow_resurrection.help("Proceed even if the backup is so old that deleted keys may reappear"))
 }
 
@@ -339,7 +342,7 @@ fn repair(matches: &ArgMatches) -> Result<(), CliError> {
 }
 
 fn topology_command() -> Command {
-    let set = transition_command("set", "Change the replication factor (rf=5), or a node's weight and rack")
+    let set = transition_command("set", "Change the replication factor (rf=5), or a node's share of the data (vnodes) and its rack")
         .arg(
             Arg::new("parts")
                 .value_name("[NODE] NAME=VALUE")
@@ -354,7 +357,7 @@ fn topology_command() -> Command {
         .subcommand(
             transition_command(
                 "recover",
-                "Force the removal of permanently lost nodes that were half or more of the owners. Data that only they stored is lost",
+                "Force the removal of lost nodes when half or more of the owners are permanently lost. Data that only those nodes stored is lost",
             )
             .arg(Arg::new("without").long("without").value_name("NODE").num_args(1..).required(true).help(NODE_HELP)),
         )
@@ -400,6 +403,7 @@ fn transition_command(name: &'static str, about: &'static str) -> Command {
     ))
 }
 
+/// A subcommand that connects to a node, and can print its result as JSON.
 fn query_command(name: &'static str, about: &'static str) -> Command {
     target_command(name, about)
         .arg(Arg::new("json").long("json").action(ArgAction::SetTrue).help("Print JSON"))

@@ -25,10 +25,12 @@ mod tombstone_gc;
 
 pub use clock::ClockGauges;
 
-/// Histogram bucket bounds are powers of two, in microseconds: 2^4 (16 µs) to 2^24 (16.8 s).
+/// The exponents of the histogram buckets' upper bounds. The bounds are powers of two, in microseconds: 2^4
+/// (16 µs) to 2^24 (16.8 s).
 const BOUND_EXPONENTS: std::ops::RangeInclusive<u32> = 4..=24;
 
-/// A snapshot of the node's state, which supplements the per-command counters.
+/// A snapshot of the node's state: all values for `/metrics` other than the client traffic and command
+/// statistics in [`Metrics`]. Despite the name, some of the values are exported as counters.
 #[derive(Clone, Debug, Default)]
 pub struct Gauges {
     /// Gyre's version.
@@ -40,14 +42,15 @@ pub struct Gauges {
     pub connections: u64,
     /// Connections accepted since startup.
     pub connections_accepted: u64,
-    /// Connections rejected by `maxclients`.
+    /// Connections rejected because `maxclients` was reached.
     pub connections_rejected: u64,
     /// Connections closed for exceeding the output buffer limit.
     pub connections_overflowed: u64,
     /// Number of channels, patterns and shard channels that this node's clients subscribe to.
     pub subscriptions: ByKind<usize>,
-    /// Pub/sub messages that were dropped.
+    /// Pub/sub messages that were dropped because a peer's or a worker's queue was full.
     pub messages_dropped: u64,
+    /// Whether this node belongs to a bootstrapped cluster.
     pub is_bootstrapped: bool,
     /// The node's health state.
     pub health: Health,
@@ -59,7 +62,7 @@ pub struct Gauges {
     pub ring_epoch: u64,
     /// This node's streaming progress during a ring transition.
     pub ring_progress: TransitionProgress,
-    /// Whether the store rejects writes after a failed sync.
+    /// Whether the store is *poisoned*: a write or sync has failed, so it rejects all further writes.
     pub store_poisoned: bool,
     pub clock: ClockGauges,
     pub store: StoreStats,
@@ -70,7 +73,7 @@ pub struct Gauges {
     pub expiry_sweep: SweepStatus,
     pub eviction: EvictionStatus,
     pub tombstone_gc: GcStatus,
-    /// Age of the lowest GC watermark; `None` while some slot has none.
+    /// Age of the lowest GC watermark; `None` while some slot has no watermark yet.
     pub gc_watermark_age_seconds: Option<u64>,
     pub repair: RepairStatus,
     /// Seconds since the least recently repaired slot completed anti-entropy.
@@ -82,7 +85,7 @@ pub struct Gauges {
 #[derive(Clone, Debug, Default)]
 pub struct PeerGauges {
     pub node: String,
-    /// Whether any worker is connected to the peer.
+    /// Whether every worker has a link to the peer, and the failure detector does not suspect the peer.
     pub up: bool,
     /// Bytes queued for the peer.
     pub queued_bytes: u64,
@@ -92,7 +95,7 @@ pub struct PeerGauges {
     pub dropped: u64,
     /// Number of times that the failure detector suspected the peer.
     pub suspicions: u64,
-    /// The peer's phi at the last gossip round.
+    /// The peer's suspicion level (phi) in the phi accrual failure detector, as of the last gossip round.
     pub phi: Option<f64>,
     /// How far the peer's wall clock is ahead of this node's, and the error bound of that estimate, in
     /// microseconds.
@@ -118,6 +121,7 @@ pub fn render(metrics: &Metrics, gauges: &Gauges) -> String {
     families.text()
 }
 
+/// Adds the metrics of the node's identity and health, and of the ring.
 fn node(out: &mut MetricFamilies, gauges: &Gauges) {
     let info = [("version", gauges.version), ("node", gauges.node.as_str())];
     out.gauges("gyre_node_info", "The node's ID and version; always 1.", [(&info[..], 1)]);
@@ -129,7 +133,7 @@ fn node(out: &mut MetricFamilies, gauges: &Gauges) {
     );
     let (current, help) = (
         gauges.health.state,
-        "1 for the node's current health state, 0 for the others; /healthz gives the reason.",
+        "1 for the node's current health state, 0 for the other states; /healthz explains the current state.",
     );
     let states = HealthState::ALL.map(|state| ([("state", state.name())], u64::from(state == current)));
     out.gauges("gyre_health", help, states.iter().map(|(labels, value)| (&labels[..], *value)));
@@ -160,6 +164,7 @@ fn node(out: &mut MetricFamilies, gauges: &Gauges) {
     out.gauge("gyre_store_poisoned", "1 when the store rejects writes after a failed sync.", poisoned);
 }
 
+/// Adds the metrics of client connections, pub/sub and client traffic.
 fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
     let totals = metrics.totals_since_start();
     out.gauge("gyre_client_connections", "Open client connections.", gauges.connections);
@@ -205,6 +210,7 @@ fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
     );
 }
 
+/// Adds the metrics of each command that clients have sent at least once.
 fn commands(out: &mut MetricFamilies, commands: &[CommandStats]) {
     let used: Vec<_> = commands
         .iter()
@@ -232,6 +238,7 @@ fn commands(out: &mut MetricFamilies, commands: &[CommandStats]) {
     );
 }
 
+/// The latency histogram of `command`.
 fn histogram(labels: &[(&str, &str)], command: &CommandStats) -> Metric {
     let mut proto = HistogramProto::default();
     proto.set_sample_count(command.latency.count());
@@ -248,6 +255,7 @@ fn histogram(labels: &[(&str, &str)], command: &CommandStats) -> Metric {
     metric
 }
 
+/// Adds the statistics of the workers' coordinators, summed over all `workers`.
 fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
     let sum = |value: fn(&Statistics) -> u64| workers.iter().map(value).sum::<u64>();
     let mut outcomes = Vec::new();
@@ -294,13 +302,13 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
     ];
     out.counters(
         "gyre_transactions_recovered_total",
-        "Interrupted transactions that this node has decided.",
+        "Transactions that were interrupted during their commit, and whose outcome this node has decided.",
         recovered,
     );
     let many_siblings = sum(|worker| worker.siblings_many);
     out.counter(
         "gyre_sibling_warnings_total",
-        "Writes with a causal context that left 25 or more siblings.",
+        "Writes with a causal context that left their key with 25 or more siblings.",
         many_siblings,
     );
     let merged = sum(|worker| worker.siblings_merged);
@@ -323,7 +331,7 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
     let unresponsive = sum(|worker| worker.marked_unresponsive);
     out.counter(
         "gyre_peers_unresponsive_total",
-        "Times that a worker began to skip a peer because its connection had stalled.",
+        "Times that a worker began to skip a peer because the connection to that peer had stalled.",
         unresponsive,
     );
     let (superseded, help) = (
@@ -344,6 +352,7 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
     );
 }
 
+/// Adds the metrics of hinted handoff.
 fn hints(out: &mut MetricFamilies, gauges: &Gauges) {
     let HintCounts { bytes, stored, replayed, dropped, expired, handed_off: fallback_keys_deleted } =
         gauges.hints;
@@ -355,7 +364,7 @@ fn hints(out: &mut MetricFamilies, gauges: &Gauges) {
         "Hints by event: stored, replayed, dropped (not stored because of max-hint-bytes or hint-window) and expired.",
         events.iter().map(|(labels, count)| (&labels[..], *count)),
     );
-    let help = "Keys stored as a fallback and removed after hinted handoff.";
+    let help = "Keys that this node stored in its role as a fallback, and removed after hinted handoff.";
     out.counter("gyre_hint_keys_removed_total", help, fallback_keys_deleted);
     let targets: Vec<_> =
         gauges.hint_targets.iter().map(|target| (target.target.to_string(), target)).collect();
@@ -371,10 +380,11 @@ fn hints(out: &mut MetricFamilies, gauges: &Gauges) {
     out.gauges("gyre_hint_replay_keys_per_second", "Recent rate of hinted handoff to the peer.", rate);
 }
 
+/// Adds the metrics of key eviction.
 fn eviction(out: &mut MetricFamilies, status: &EvictionStatus) {
     out.counter(
         "gyre_evicted_keys_total",
-        "Keys that this node has evicted on behalf of all their replicas.",
+        "Keys that this node has evicted. Each eviction deletes the key on all of its replicas.",
         status.evicted,
     );
     out.gauge(
@@ -384,11 +394,12 @@ fn eviction(out: &mut MetricFamilies, status: &EvictionStatus) {
     );
 }
 
+/// Adds the metrics of the expiry sweeper.
 fn expiry_sweep(out: &mut MetricFamilies, status: &SweepStatus) {
     let SweepStatus { due, swept, bytes_freed, lag_ms } = *status;
     out.counter(
         "gyre_expiry_sweep_due_entries_total",
-        "Entries of the expiry index that the sweeper found due.",
+        "Entries of the expiry index that the sweeper has processed because their time had passed.",
         due,
     );
     out.counter("gyre_expiry_sweep_rows_total", "Expired rows whose values the sweeper has freed.", swept);
@@ -410,14 +421,15 @@ fn level_name(level: Consistency) -> &'static str {
     }
 }
 
+/// Adds the metrics that have one series for each peer.
 fn peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
     let labels: Vec<_> = peers.iter().map(|peer| ([("peer", peer.node.as_str())], peer)).collect();
     let each = |value: fn(&PeerGauges) -> u64| labels.iter().map(move |(labels, p)| (&labels[..], value(p)));
-    out.gauges("gyre_peer_up", "1 when the peer is connected.", each(|peer| u64::from(peer.up)));
+    out.gauges("gyre_peer_up", "1 when this node considers the peer up.", each(|peer| u64::from(peer.up)));
     let phi = labels.iter().filter_map(|(labels, peer)| Some((&labels[..], peer.phi?)));
     out.float_gauges(
         "gyre_peer_phi",
-        "Phi accrual suspicion level of the peer; it is marked down above phi-threshold (default 8).",
+        "Phi accrual suspicion level of the peer; above phi-threshold (default 8), the peer is marked as down.",
         phi,
     );
     clock::add_peers(out, peers);

@@ -13,7 +13,8 @@ use crate::client::shared::SharedState;
 use crate::operator::exposition::{ClockGauges, Gauges, PeerGauges, render};
 use crate::worker::node::Node;
 
-/// Renders the metrics of `node` and of its client state `shared` in the Prometheus text format.
+/// Renders the metrics of `node` in the Prometheus text format. `shared` is the state that the node's client
+/// connections share.
 pub fn exposition(node: &Node, shared: &SharedState) -> String {
     render(&shared.metrics, &gauges(node, shared))
 }
@@ -22,7 +23,8 @@ fn gauges(node: &Node, shared: &SharedState) -> Gauges {
     let (clients, control) = (&shared.clients, ControlStatus::clone(&node.control.load()));
     let topology = node.topology.load();
     let state = |id| (**topology).as_ref().and_then(|topology| topology.state(id));
-    // Omit nodes that have left the cluster: they would stay down forever and keep an alert firing.
+    // Omit nodes that have left the cluster: they would be reported as down forever, so an alert on
+    // `gyre_peer_up` would never stop firing.
     let peers = node.peers.all().into_iter().filter(|(id, ..)| state(*id) != Some(MemberState::Left));
     let peers = peers.map(|(id, up, statistics)| PeerGauges {
         node: id.to_string(),

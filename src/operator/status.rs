@@ -1,5 +1,6 @@
 //! `gyre status`, `gyre ring` and `gyre hints`: print a node's reply to `GYRE STATUS`, `GYRE RING` and
-//! `GYRE HINTS` as tables or JSON. [`repair`] implements `gyre repair`.
+//! `GYRE HINTS` as tables or JSON. The submodules implement the other CLI commands that query a running node,
+//! such as `gyre repair`. All of them use [`NodeClient`]. A `target` parameter is the node to query.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -34,14 +35,16 @@ pub struct NodeClient {
     pub tls: Option<ClientTlsOptions>,
 }
 
-/// Client TLS options. The files are in PEM, as for redis-cli.
+/// The TLS options of a client. The files are in the PEM format, as for `redis-cli`.
 #[derive(Clone, Debug, Default)]
 pub struct ClientTlsOptions {
-    /// The trusted CA certificates. Defaults to the system's.
+    /// The file of trusted CA certificates. By default, the operating system's CA certificates are used.
     pub cacert: Option<PathBuf>,
+    /// The client's certificate, for a node that requires one.
     pub cert: Option<PathBuf>,
+    /// The private key of `cert`.
     pub key: Option<PathBuf>,
-    /// Skip verification of the node's certificate.
+    /// Whether to skip verification of the node's certificate.
     pub is_insecure: bool,
 }
 
@@ -112,7 +115,8 @@ impl NodeClient {
         connect().map_err(|error| self.error(&error))
     }
 
-    /// Clients for all nodes that this node considers up, with the same credentials and TLS options.
+    /// Returns a client for each node that this client's node considers up. The new clients have the same
+    /// credentials and TLS options as this one.
     pub fn live_nodes(&self) -> Result<Vec<NodeClient>, CliError> {
         let status = json(&self.query(&["GYRE", "STATUS"])?);
         let nodes = status.get("nodes").and_then(Json::as_array).cloned().unwrap_or_default();
@@ -120,7 +124,8 @@ impl NodeClient {
         Ok(nodes.iter().filter(is_up).filter_map(|node| self.for_node(node)).collect())
     }
 
-    /// The client for one node entry of a `GYRE STATUS` reply.
+    /// A client for the node that `node` describes, which is one entry in the node list of a `GYRE STATUS`
+    /// reply.
     fn for_node(&self, node: &Json) -> Option<NodeClient> {
         let address = field(node, "address");
         let (host, port) = address.rsplit_once(':')?;
@@ -139,7 +144,7 @@ impl NodeClient {
         command.query(&mut self.connect()?).map_err(|error| self.error(&error))
     }
 
-    /// Wraps `error` with this node's address.
+    /// Converts `error` to a [`CliError`] that includes the node's address.
     pub fn error(&self, error: &redis::RedisError) -> CliError {
         let reason = explain(&error.to_string());
         CliError::Node { host: self.host.clone(), port: self.port, reason }
@@ -153,7 +158,8 @@ fn explain(error: &str) -> String {
         error if error.contains("WRONGPASS") => "the password is wrong",
         error if error.contains("Resource temporarily unavailable") => "the node did not reply in time",
         error if error.contains("InvalidContentType") => "that port does not use TLS",
-        // 21 is the first byte of a TLS alert record.
+        // The RESP parser has failed on a byte with the value 21, which is the first byte of a TLS alert
+        // record.
         error if error.contains("Unexpected `21`") => "that port requires TLS: use --tls",
         error if error.contains("unexpected end of file") => {
             "the other end closed the connection: the node has stopped, or that port is for peers and not for clients"
@@ -168,7 +174,7 @@ pub fn status(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
     print(&json(&target.query(&["GYRE", "STATUS"])?), as_json, status_text)
 }
 
-/// Fails unless any single node can safely stop now, according to the target node.
+/// Succeeds if it is safe to stop one node now, whichever node that is, according to the node `target`.
 pub fn can_stop(target: &NodeClient) -> Result<(), CliError> {
     let status = json(&target.query(&["GYRE", "STATUS"])?);
     if status.get("can-stop").and_then(Json::as_bool) == Some(true) {
@@ -187,6 +193,7 @@ pub fn hints(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
     print(&json(&target.query(&["GYRE", "HINTS"])?), as_json, hints_text)
 }
 
+/// Prints `reply` as JSON if `as_json` is set, or else as formatted by `text`.
 fn print(reply: &Json, as_json: bool, text: fn(&Json) -> String) -> Result<(), CliError> {
     let text = if as_json { format!("{reply:#}\n") } else { text(reply) };
     match io::stdout().lock().write_all(text.as_bytes()) {
@@ -214,7 +221,7 @@ pub fn json(value: &Value) -> Json {
     }
 }
 
-/// A JSON value without quotes, for tables and keys.
+/// Formats a JSON value without quotes, for use as a table cell or as the key of a JSON object.
 fn plain_text(value: &Json) -> String {
     match value {
         Json::String(text) => text.clone(),
@@ -224,6 +231,7 @@ fn plain_text(value: &Json) -> String {
     }
 }
 
+/// The field `name` of `object` as plain text, or `-` if the field is missing or empty.
 pub fn field(object: &Json, name: &str) -> String {
     object.get(name).map(plain_text).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".into())
 }
@@ -280,12 +288,12 @@ fn status_text(status: &Json) -> String {
     });
     text += &table(&header, rows);
     text += "\nU up, D down; N normal, J joining, L left, F store failed, R read-only (disk full).\n";
-    text += "PRIMARY, OWNS: share of the slots for which the node is the primary, and a replica.\n";
-    text += "PHI: suspicion level; down above phi-threshold. SKEW: how far its clock is ahead of the queried node's.\n";
+    text += "PRIMARY: share of the slots for which the node is the primary. OWNS: share for which it is a replica.\n";
+    text += "PHI: suspicion level; above phi-threshold, the node is down. SKEW: how far its clock is ahead of the queried node's.\n";
     text
 }
 
-/// The status line on tombstone GC.
+/// The line about tombstone GC in the output of `gyre status`.
 fn tombstone_gc_text(status: &Json) -> String {
     let grace = field(status, "tombstone-grace-seconds");
     let progress = match status.get("gc-watermark-age-seconds").and_then(Json::as_u64) {

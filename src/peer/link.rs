@@ -1,5 +1,9 @@
-//! The send side of a peer connection: one write per event-loop iteration, and a queue that stays bounded
-//! however slow the peer is.
+//! The send side of a peer connection (a *link*). Messages are queued, and written to the socket together,
+//! once per event-loop iteration. The queue stays bounded no matter how slow the peer is.
+//!
+//! A message that is too large for one frame is sent in *chunks*, between which other messages can be sent.
+//! An encoded message consists of a *head*, followed by a *tail*: its value, record or other payload, if it
+//! has one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -27,36 +31,41 @@ use crate::peer::table::{LinkStatistics, PeerTable};
 const LARGE_REQUEST_HIGH_WATER_BYTES: usize = 8 << 20;
 /// Queue size, in bytes, at which backpressure stops all new requests.
 const QUEUE_HIGH_WATER_BYTES: usize = 32 << 20;
-/// Queue size, in bytes, beyond which messages are dropped. Needed because a stalled peer causes no
-/// backpressure.
+/// Queue size, in bytes, beyond which messages are dropped. The high-water marks alone do not bound the
+/// queue, because backpressure ignores a stalled link, so that one unresponsive peer cannot block all
+/// requests.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// The most that one message counts toward the queue size. A large message is sent in chunks, so it does not
-/// block the others.
+/// One message counts toward the queue size with at most this many bytes. A larger message is sent in chunks
+/// and does not block other messages, so it should not fill the queue by itself.
 const COUNTED_BYTES_MAX: usize = 4 << 20;
 
 /// The frame kind that carries a [`Message`].
 pub const MESSAGE_FRAME: u8 = 1;
 
-/// Bytes of chunks buffered ahead of the socket: enough to keep it busy, but few enough that small messages
-/// can interleave.
+/// Chunks are added to the send buffer only while it holds fewer than this many bytes. That is enough to keep
+/// the socket busy, and little enough that a small message does not wait long behind the chunks.
 const CHUNKED_BYTES_AHEAD: usize = 512 << 10;
-/// Maximum number of times that the buffer is refilled before yielding to other tasks.
+/// Maximum number of times that [`Link::send`] refills the send buffer and writes it to the socket, before it
+/// lets other tasks run.
 const ROUNDS_MAX: usize = 8;
-/// Limit on unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`), also so that small messages can interleave.
+/// Limit on unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`). Like [`CHUNKED_BYTES_AHEAD`], it keeps a small
+/// message from waiting long behind the chunks of a large one.
 const UNSENT_BYTES_MAX: u32 = 512 << 10;
 
 /// A connection whose data stays unacknowledged this long is closed and redialed (`TCP_USER_TIMEOUT`). TCP
-/// backs off exponentially, so after a one-minute partition it could stay silent for another minute.
+/// retransmits with exponential backoff, so after a one-minute network partition the old connection could
+/// stay silent for another minute.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time before TCP keepalive probes start, so that a side with nothing to send also detects a dead
 /// connection.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Assumed minimum write throughput of the storage stack.
+/// The lowest rate at which a node is assumed to write a large value to its store.
 const STORED_BYTES_PER_SECOND: u64 = 20_000_000;
 
-/// The time allowed for storing a value of `bytes` bytes, during which the operation reports no progress.
+/// The extra time that a request gets for storing a value of `bytes` bytes. The request needs this time
+/// because the store reports no progress while it writes one value.
 pub fn time_to_store(bytes: usize) -> Duration {
     Duration::from_micros((bytes as u64).saturating_mul(1_000_000) / STORED_BYTES_PER_SECOND)
 }
@@ -74,7 +83,8 @@ pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_keepalive(
         &TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL),
     )?;
-    // Other systems have only keepalive probes, which are sent only while no data is in flight.
+    // Systems other than Linux lack this option. They rely on keepalive probes, which are sent only while no
+    // data is in flight.
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
     Ok(())
@@ -84,14 +94,15 @@ pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RemoteEnd {
     pub node: NodeId,
-    /// The incarnation of the remote process, which identifies it uniquely.
+    /// The incarnation number of the remote process, which distinguishes it from earlier and later processes
+    /// of the same node.
     pub incarnation: u64,
     /// The index of the remote worker.
     pub worker: u16,
 }
 
 impl RemoteEnd {
-    /// The remote end that authenticated as `peer` in the handshake.
+    /// The remote end of a connection whose handshake has authenticated `peer`.
     pub fn of(peer: &AuthenticatedPeer) -> RemoteEnd {
         RemoteEnd { node: peer.identity.node, incarnation: peer.identity.incarnation, worker: peer.worker }
     }
@@ -102,10 +113,11 @@ pub struct Link {
     remote_end: RemoteEnd,
     sender: SocketSender,
     queue: RefCell<Queue>,
-    /// Whether the link is on the list of links to flush.
+    /// Whether the link is on its worker's list of links to flush at the end of the event-loop iteration.
     dirty: Cell<bool>,
     stall_detector: Cell<StallDetector>,
-    /// Whether the socket was full and has become writable since the last liveness check.
+    /// Whether the socket was full and has become writable since the last call of [`Link::should_ping`]. That
+    /// counts as progress of the link.
     has_drained: Cell<bool>,
     statistics: Arc<LinkStatistics>,
 }
@@ -113,16 +125,18 @@ pub struct Link {
 /// The send queue.
 #[derive(Default)]
 struct Queue {
+    /// The send buffer: encoded frames that are ready to be written to the socket.
     frames: Vec<u8>,
     writer: FrameWriter,
+    /// Scratch space in which the head of a new message is encoded.
     head: Vec<u8>,
     /// Messages being sent in chunks.
     chunking: Vec<ChunkedMessage<Bytes>>,
-    /// Messages too large for one frame that wait for chunking to start, each as its head and its large
-    /// payload.
+    /// Large messages whose chunking has not started yet, each as its head and its tail.
     large: VecDeque<(Vec<u8>, Bytes)>,
-    /// The bytes that `chunking` and `large` count toward the queue size.
+    /// The bytes that the messages in `chunking` and `waiting_large` count toward the queue size.
     large_bytes: usize,
+    /// The timestamp that is sent with each chunk: that of the most recently queued large message.
     clock: Hlc,
 }
 
@@ -146,8 +160,8 @@ impl Link {
         })
     }
 
-    /// Queues `message` with the timestamp `clock`. Returns `false` and drops it if the queue is full or the
-    /// link is closed.
+    /// Queues `message` with the timestamp `clock`. Drops the message and returns `false` if the queue is
+    /// full, the message exceeds the size limit, or the link is closed.
     pub fn push(&self, message: &Message<'_>, clock: Hlc, buffers: &mut SharedBuffers) -> bool {
         if self.sender.is_closed() {
             return false;
@@ -173,14 +187,15 @@ impl Link {
         true
     }
 
-    /// Whether the queue is long enough to apply backpressure to large requests (`for_large`) or to all
-    /// requests.
+    /// Whether the queue is so long that new requests must wait. With `for_large`, this checks the limit for
+    /// large requests, and otherwise the higher limit that applies to all requests.
     pub fn is_full(&self, for_large: bool) -> bool {
         self.queue.borrow().bytes()
             >= if for_large { LARGE_REQUEST_HIGH_WATER_BYTES } else { QUEUE_HIGH_WATER_BYTES }
     }
 
-    /// Whether any large messages are queued. Smaller ones overtake them.
+    /// Whether any large messages are queued. If so, a small message that is queued now may arrive before
+    /// them.
     pub fn has_large_messages(&self) -> bool {
         self.queue.borrow().large_bytes > 0
     }
@@ -197,7 +212,7 @@ impl Link {
         }
     }
 
-    /// Writes until the socket is full or [`ROUNDS_MAX`] is reached. Returns `false` if data remains.
+    /// Writes until the socket is full or [`REFILLS_MAX`] is reached. Returns `false` if data remains.
     fn send(&self) -> bool {
         let queue = &mut *self.queue.borrow_mut();
         for _ in 0..ROUNDS_MAX {
@@ -243,7 +258,8 @@ impl Link {
         self.update_stall_detector(|detector| detector.record_progress(now));
     }
 
-    /// Call periodically while a reply is outstanding. Returns `true` if the remote end should be pinged.
+    /// Returns whether the remote end should be pinged, because the link has made no progress for a while.
+    /// Call this periodically while a reply is outstanding.
     pub fn should_ping(&self, now: MonoMicros) -> bool {
         if self.has_drained.take() {
             self.record_progress(now);
@@ -251,8 +267,8 @@ impl Link {
         self.update_stall_detector(|detector| detector.should_ping(now))
     }
 
-    /// Calls `visit` with each large request being sent, and the time by which it should be stored, counted
-    /// from the link's last progress.
+    /// Calls `visit` for each large request in the queue, with the request's ID and the time by which the
+    /// peer should have stored its value. That time is the link's last progress plus [`time_to_store`].
     pub fn for_each_large_request(&self, visit: &mut impl FnMut(RequestId, MonoMicros)) {
         let (queue, progressed_at) = (self.queue.borrow(), self.stall_detector.get().last_progress_at());
         let chunking = queue.chunking.iter().map(|message| (message.head(), message.total_bytes()));
@@ -264,7 +280,8 @@ impl Link {
         }
     }
 
-    /// Since when the link has made no progress in either direction although a reply was due.
+    /// The time since which the link has made no progress in either direction although a reply was due.
+    /// `None` if the link is not stalled.
     pub fn stalled_since(&self) -> Option<MonoMicros> {
         if self.has_drained.get() { None } else { self.stall_detector.get().stalled_since() }
     }
@@ -300,7 +317,8 @@ impl Queue {
         self.large.push_back((std::mem::take(&mut self.head), tail));
     }
 
-    /// Appends chunks of the large messages to the frames, round-robin, up to [`CHUNKED_BYTES_AHEAD`].
+    /// Appends chunks to `frames`, taking them from the large messages in turn, until `frames` holds
+    /// [`CHUNKED_BYTES_AHEAD`] bytes or no chunk is left.
     fn fill(&mut self) {
         while self.frames.len() < CHUNKED_BYTES_AHEAD {
             self.start_chunking();
@@ -318,8 +336,9 @@ impl Queue {
         }
     }
 
-    /// Starts chunking as many waiting large messages as the link's limits allow, skipping those that do not
-    /// fit yet.
+    /// Moves as many messages from `waiting_large` to `chunking` as the [`FrameLimits`] on unfinished
+    /// messages allow. A message that would exceed the limits keeps waiting, and later messages may start
+    /// before it.
     fn start_chunking(&mut self) {
         let length = |(head, tail): &(Vec<u8>, Bytes)| head.len() + tail.len();
         while let Some(index) = self.large.iter().position(|waiting| self.writer.can_begin(length(waiting)))
@@ -335,6 +354,7 @@ fn counted(total: usize) -> usize {
     total.min(COUNTED_BYTES_MAX)
 }
 
+/// The background task that sends the data which [`Link::flush`] could not send at once.
 async fn send_rest(link: Rc<Link>) {
     while !link.sender.is_closed() {
         if link.sender.writable().await.is_err() {

@@ -1,4 +1,6 @@
-//! The peer connections of one worker: outbound links by node, and all links, inbound too, by ID.
+//! The peer connections (*links*) of one worker. An *outbound* link is one that this worker has dialed, and
+//! an *inbound* link is one that a peer has dialed. Outbound links can be looked up by node, and links of
+//! both kinds by their ID.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,22 +14,26 @@ use gyre_storage::Hlc;
 use crate::peer::link::{Link, RemoteEnd};
 use crate::peer::shared_buffers::SharedBuffers;
 
-/// A peer whose link has been stalled this long no longer causes backpressure.
+/// Once a link has been stalled this long, its full queue no longer causes backpressure. Otherwise one
+/// unresponsive peer would block all requests.
 const STALL_MAX: Duration = Duration::from_millis(300);
 
-/// A worker's links, and the list of those with data to send.
+/// A worker's links, each of which has a send queue (an outbox).
 #[derive(Default)]
 pub struct Outboxes {
+    /// The outbound links.
     by_node: Links<NodeId>,
     /// Outbound and inbound links.
     by_id: Links<LinkId>,
+    /// The links that have data to send at the next flush.
     dirty: Vec<Rc<Link>>,
+    /// The most recently assigned [`LinkId`].
     last_link: u64,
-    /// The large values of this event-loop iteration.
+    /// The buffers that hold the large values being sent or stored in this event-loop iteration.
     pub shared_buffers: SharedBuffers,
 }
 
-/// Links sorted by key. For so few entries, binary search is faster than hashing.
+/// Links sorted by key. A worker has so few links that binary search is faster than hashing.
 struct Links<K>(Vec<(K, Rc<Link>)>);
 
 impl<K> Default for Links<K> {
@@ -69,15 +75,16 @@ impl Links<NodeId> {
         self.get(remote_end.node).filter(|link| link.remote_end() == remote_end)
     }
 
-    /// The link on which to reply to a request that arrived on `inbound`: the outbound link to the same remote
-    /// worker if there is one, or else `inbound`.
+    /// The link on which to reply to a request that arrived on `inbound`: the outbound link to the same
+    /// remote worker if there is one, or else `inbound`.
     fn reply_link<'a>(&'a self, inbound: &'a Rc<Link>) -> &'a Rc<Link> {
         self.to_remote_end(inbound.remote_end()).filter(|outbound| !outbound.is_closed()).unwrap_or(inbound)
     }
 }
 
 impl Outboxes {
-    /// Registers an outbound link. Returns whether it replaced, and closed, an older one.
+    /// Registers an outbound link. If there was already an outbound link to the same node, closes that older
+    /// link and returns `true`.
     pub fn connect(&mut self, link: Rc<Link>) -> bool {
         let replaced = self.by_node.insert(link.remote_end().node, link);
         if let Some(replaced) = &replaced {
@@ -86,7 +93,8 @@ impl Outboxes {
         replaced.is_some()
     }
 
-    /// Unregisters an outbound link, unless another has replaced it. Returns whether it was the current one.
+    /// Unregisters an outbound link, unless a newer link has replaced it. Returns whether `link` was still
+    /// the registered link to its node.
     pub fn disconnect(&mut self, link: &Rc<Link>) -> bool {
         let node = link.remote_end().node;
         let is_in_use = self.by_node.get(node).is_some_and(|current| Rc::ptr_eq(current, link));
@@ -96,7 +104,8 @@ impl Outboxes {
         is_in_use
     }
 
-    /// Closes the outbound link to `node`. Its read task then ends, unregisters it and reconnects.
+    /// Closes the outbound link to `node`. The task that reads from the link then unregisters the link and
+    /// reconnects.
     pub fn close(&self, node: NodeId) {
         if let Some(link) = self.by_node.get(node) {
             link.close();
@@ -138,28 +147,31 @@ impl Outboxes {
         push(link, message, clock, &mut self.shared_buffers, &mut self.dirty)
     }
 
-    /// Queues the reply to a request that arrived on `link`. Drops it if that link is gone.
+    /// Queues the reply to a request that arrived on `link`. Drops the reply if that link is gone.
     ///
-    /// The reply uses the outbound link to the requester, if there is one, so that requests and replies share
-    /// one write here and one read there. Cassandra's internode connections are likewise one-way.
+    /// The reply uses the outbound link to the requesting worker, if there is one. This worker's requests and
+    /// replies to that worker then go out in one socket write, and arrive in one read. Connections between
+    /// Cassandra nodes likewise carry messages in only one direction.
     pub fn respond(&mut self, link: LinkId, message: &Message<'_>, clock: Hlc) {
         let Some(inbound) = self.by_id.get(link) else { return };
         push(self.by_node.reply_link(inbound), message, clock, &mut self.shared_buffers, &mut self.dirty);
     }
 
-    /// Whether the reply path for `link` has queue capacity for a large reply.
+    /// Whether a large reply to a request that arrived on `link` can be queued now. It can if the link that
+    /// would carry the reply has capacity in its send queue.
     pub fn has_reply_capacity(&self, link: LinkId) -> bool {
         self.by_id.get(link).is_none_or(|inbound| !self.by_node.reply_link(inbound).is_full(true))
     }
 
-    /// Whether replies to our requests are expected on the inbound link `inbound`, because the outbound link
-    /// has the same remote end.
+    /// Whether replies to this worker's requests are expected on the link `inbound`. They are if this
+    /// worker's outbound link leads to the same remote worker, because that worker replies on the link that
+    /// it has dialed.
     pub fn expects_replies_on(&self, inbound: &Link) -> bool {
         self.leads_to(inbound.remote_end())
     }
 
-    /// Records that data arrived from `remote_end` on any link. Returns whether the outbound link has that
-    /// remote end.
+    /// Records that data arrived from `remote_end`, on a link of either direction. This counts as progress of
+    /// the outbound link to `remote_end`. Returns whether there is such an outbound link.
     pub fn record_progress(&self, remote_end: RemoteEnd, now: MonoMicros) -> bool {
         let link = self.by_node.to_remote_end(remote_end);
         link.inspect(|link| link.record_progress(now)).is_some()
@@ -170,8 +182,9 @@ impl Outboxes {
         self.by_node.all().for_each(|link| link.for_each_large_request(&mut visit));
     }
 
-    /// Since when the link to `node` has made no progress although a reply was due ([`gyre_cluster::stall`]).
-    /// `None` if it is not stalled or there is no link. Also pings the peer if it has been quiet.
+    /// The time since which the link to `node` has made no progress although a reply was due
+    /// ([`gyre_cluster::stall`]). `None` if the link is not stalled or does not exist. As a side effect,
+    /// pings the peer if the link has made no progress for a while.
     pub fn stalled_since(&mut self, node: NodeId, now: MonoMicros, clock: Hlc) -> Option<MonoMicros> {
         let link = self.by_node.get(node)?;
         let since = link.stalled_since();
@@ -181,8 +194,8 @@ impl Outboxes {
         since
     }
 
-    /// Whether the send queues have capacity for new requests, large (`for_large`) or small. Ignores links
-    /// that have been stalled for [`STALL_MAX`] or longer.
+    /// Whether the send queues have capacity for a new request: a large request if `for_large` is set, or
+    /// else a small one. Ignores links that have been stalled for [`STALL_MAX`] or longer.
     pub fn have_capacity(&self, now: MonoMicros, for_large: bool) -> bool {
         let causes_backpressure =
             |link: &Link| link.stalled_since().is_none_or(|since| now.since(since) < STALL_MAX);
@@ -197,8 +210,10 @@ impl Outboxes {
         }
     }
 
-    /// Flushes and closes all links. If every accepted request `is_drained`, also notifies the peers that
-    /// their remaining requests were not started.
+    /// Flushes and closes all links. `is_drained` means that this worker has finished every request that it
+    /// has started. In that case it first sends [`Message::Closing`], which tells the peer that its
+    /// unanswered requests were never started. A link with queued large messages gets no `Closing`, because
+    /// that message could overtake a reply.
     pub fn close_all(&mut self, clock: Hlc, is_drained: bool) {
         for link in self.by_id.all() {
             if is_drained && !link.has_large_messages() {
@@ -255,7 +270,8 @@ mod tests {
         (Link::new(remote_end, write, Arc::default()), remote.unwrap().0)
     }
 
-    /// Whether the reply to a request on an inbound link uses the outbound link, when that leads to `outbound`.
+    /// Creates an inbound link from [`PEER`] and an outbound link to `outbound`, which is closed unless
+    /// `is_open` is set. Returns whether the reply to a request on the inbound link uses the outbound link.
     async fn replies_on_outbound_link(outbound: RemoteEnd, is_open: bool) -> bool {
         let mut outboxes = Outboxes::default();
         let (outbound_link, mut outbound_socket) = link_to(outbound).await;
@@ -268,7 +284,7 @@ mod tests {
         let reply = Message::Applied { request: RequestId(1) };
         outboxes.respond(id, &reply, Hlc::default());
         outboxes.flush();
-        // A read from a closed link fails, which disables that branch.
+        // A read from a closed link fails, which disables its branch of the `select!`.
         tokio::select! {
             Ok(_) = outbound_socket.read_u8() => true,
             Ok(_) = inbound_socket.read_u8() => false,

@@ -2,22 +2,26 @@
 
 use bytes::Bytes;
 
-/// The buffers that hold large values during the event-loop iteration that starts sending and storing them.
+/// Reference-counted buffers that let the send queues and the store use the same large value without copying
+/// it. They are kept only for the event-loop iteration in which the sending and storing of the value begins.
 #[derive(Debug, Default)]
 pub struct SharedBuffers {
+    /// The buffer of the client request or peer message that is being processed.
     registered: Bytes,
+    /// The latest copy that [`SharedBuffers::share`] has made of bytes outside `registered`.
     copied: Bytes,
 }
 
 impl SharedBuffers {
-    /// Registers `buffer`, the current request or message, so that [`SharedBuffers::share`] can return slices of
-    /// it.
+    /// Registers `buffer`, which holds the client request or peer message that is being processed, so that
+    /// [`SharedBuffers::share`] can return slices of the buffer.
     pub fn register(&mut self, buffer: Bytes) {
         self.registered = buffer;
     }
 
-    /// Returns an owned handle to `bytes`: a slice of the [registered buffer](SharedBuffers::register) if it lies
-    /// there, or else a copy. Consecutive calls with the same bytes share one copy.
+    /// Returns an owned handle to `bytes`. If `bytes` lies within the [registered
+    /// buffer](SharedBuffers::register), the handle is a slice of that buffer. Otherwise it is a copy, and
+    /// consecutive calls with the same bytes share one copy.
     pub fn share(&mut self, bytes: &[u8]) -> Bytes {
         let (registered, part) = (self.registered.as_ptr_range(), bytes.as_ptr_range());
         if registered.start <= part.start && part.end <= registered.end {

@@ -1,4 +1,5 @@
-//! Peer state shared by all workers: connectivity, suspicion and traffic statistics.
+//! What the workers of a node jointly know about each peer: whether it is connected, whether the failure
+//! detector suspects it of being down, and how much traffic was sent to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +28,8 @@ impl LinkStatistics {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records the queue size of the most recently written link.
+    /// Records the queue size of a link that has just written to its socket. This replaces the size that any
+    /// other link to the peer has recorded.
     pub fn set_queued(&self, bytes: usize) {
         self.queued.store(bytes, Ordering::Relaxed);
     }
@@ -42,7 +44,7 @@ impl LinkStatistics {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// The queue size, in bytes, of the most recently written link to the peer.
+    /// The queue size, in bytes, of the link to the peer that has most recently written to its socket.
     pub fn queued(&self) -> usize {
         self.queued.load(Ordering::Relaxed)
     }
@@ -50,13 +52,14 @@ impl LinkStatistics {
 
 #[derive(Default)]
 struct Peer {
-    /// Number of workers with a link to the peer.
+    /// Number of workers with an outbound link to the peer.
     links: usize,
-    /// The random instance ID of the process at the other end of those links.
+    /// The *instance ID* of the process at the other end of those links: a random number that each process
+    /// picks when it starts.
     instance: u128,
     /// Number of inbound handshakes from the peer.
     inbound_handshakes: u64,
-    /// Send time of the latest ping that this instance has answered.
+    /// The time at which this node sent the latest ping that the process `instance` has answered.
     last_acked_ping: MonoMicros,
     /// Whether the failure detector suspects the peer.
     is_suspected: bool,
@@ -84,8 +87,9 @@ impl PeerTable {
         PeerTable { local_id, workers, peers: RwLock::default() }
     }
 
-    /// Whether every worker has a link to `node`, so that it can serve all clients' requests, and the failure
-    /// detector does not suspect it. The local node is always up.
+    /// Whether `node` is up: every worker has a link to it, and the failure detector does not suspect it. All
+    /// links are required because each worker sends its clients' requests over its own link. The local node
+    /// is always up.
     pub fn is_up(&self, node: NodeId) -> bool {
         node == self.local_id || self.peers.read().get(&node).is_some_and(|peer| peer.is_up(self.workers))
     }
@@ -105,7 +109,7 @@ impl PeerTable {
         self.peers.read().get(&node).map_or(0, |peer| peer.suspicions)
     }
 
-    /// Records an inbound handshake from `node`, which shows that it is alive.
+    /// Records an inbound handshake from `node`, which shows that `node` is alive.
     pub fn record_inbound_handshake(&self, node: NodeId) {
         self.peers.write().entry(node).or_default().inbound_handshakes += 1;
     }
@@ -120,8 +124,8 @@ impl PeerTable {
         Arc::clone(&self.peers.write().entry(node).or_default().statistics)
     }
 
-    /// Records that a worker has connected to process `instance` of `node`. Returns whether this is the first
-    /// link to the peer.
+    /// Records that a worker has connected to the process of `node` whose instance ID is `instance`. Returns
+    /// whether this is the first link to the peer.
     pub fn connected(&self, node: NodeId, instance: u128) -> bool {
         let mut peers = self.peers.write();
         let peer = peers.entry(node).or_default();
@@ -132,7 +136,7 @@ impl PeerTable {
         peer.links == 1
     }
 
-    /// Records that a worker has lost its link to `node`. Returns whether that was the last one.
+    /// Records that a worker has lost its link to `node`. Returns whether that was the last link to the peer.
     pub fn disconnected(&self, node: NodeId) -> bool {
         let mut peers = self.peers.write();
         let Some(peer) = peers.get_mut(&node) else { return false };
@@ -140,8 +144,8 @@ impl PeerTable {
         peer.links == 0
     }
 
-    /// Whether a worker has a link to a process of `node` other than `instance`, so that two processes may
-    /// share one node ID.
+    /// Whether a worker has a link to a process of `node` whose instance ID is not `instance`. If so, two
+    /// processes may be running with the same node ID.
     pub fn has_other_instance(&self, node: NodeId, instance: u128) -> bool {
         self.peers.read().get(&node).is_some_and(|peer| peer.links > 0 && peer.instance != instance)
     }

@@ -9,8 +9,9 @@ use tokio::sync::Notify;
 use crate::worker::Worker;
 use crate::worker::shell::record_reply_link;
 
-/// Requests of at least this size wait while a peer's queue is long. Smaller ones overtake them, and wait
-/// only if small requests themselves have filled the queue.
+/// A request of at least this many bytes is *large*, and waits while the send queue to a peer is long.
+/// Smaller requests overtake the waiting large ones. They wait only when the queue reaches a higher limit,
+/// which happens if small requests themselves have filled it.
 pub const LARGE_REQUEST_BYTES: usize = 16 << 10;
 
 /// Tasks that wait for send queue capacity.
@@ -28,23 +29,27 @@ impl Worker {
         }
     }
 
-    /// If `ticket` is a peer's read, waits until the reply path has capacity for the record.
+    /// If `ticket` identifies a peer's request for a record, waits until the link that will carry the reply
+    /// has capacity in its send queue. Otherwise returns at once.
     pub async fn wait_for_reply_capacity(&self, ticket: Ticket) {
         while !self.has_reply_capacity(ticket) {
             self.wait_for_wakeup().await;
         }
     }
 
-    /// Whether the record read for `ticket` can be sent now.
+    /// Whether the record for the read request `ticket` can be sent now. Always true unless a peer has
+    /// requested the record.
     pub fn has_reply_capacity(&self, ticket: Ticket) -> bool {
         record_reply_link(ticket)
             .is_none_or(|link| self.state.borrow().shell.outboxes.has_reply_capacity(link))
     }
 
-    /// Waits until queue capacity is worth checking again.
+    /// Waits for the next call of [`Worker::resume_backpressured`]. The caller must then check the queue
+    /// capacity again.
     async fn wait_for_wakeup(&self) {
         self.backpressure.tasks.set(self.backpressure.tasks.get() + 1);
-        // Otherwise only the end of an event-loop iteration would wake the timer.
+        // The timer task calls `resume_backpressured`, and runs more often while a task is waiting. Wake it
+        // now, because otherwise it would notice this task only at the end of the next event-loop iteration.
         self.wake_timer();
         self.backpressure.wakeup.notified().await;
         self.backpressure.tasks.set(self.backpressure.tasks.get() - 1);
@@ -55,12 +60,12 @@ impl Worker {
         self.backpressure.tasks.get() > 0 || self.clients.are_backpressured()
     }
 
-    /// Resumes the waiting tasks and clients, if the send queues have capacity.
+    /// Wakes the waiting tasks. If the send queues have capacity, also resumes the waiting clients.
     pub fn resume_backpressured(&self) {
         if !self.has_backpressured() {
             return;
         }
-        // Tasks recheck the capacity themselves.
+        // Wake the tasks unconditionally, because each checks the capacity that it needs.
         self.backpressure.wakeup.notify_waiters();
         if self.has_send_capacity() {
             self.clients.release_backpressured();

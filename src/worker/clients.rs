@@ -1,5 +1,6 @@
-//! The worker's interface to client connections. The worker knows nothing of commands: it identifies a
-//! connection by its index, and a command by its sequence number.
+//! The worker's interface to client connections. The worker does not parse or interpret commands. It
+//! identifies a connection by its index in the worker's connection table, and a command by its sequence
+//! number on that connection.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,10 +19,12 @@ use crate::config::Config;
 use crate::net::DetachedStream;
 use crate::worker::{Tick, Worker};
 
-/// One of the limited number of RESP or HTTP connections that a node admits.
+/// A permit for one RESP or HTTP connection. A node limits the number of its connections by counting the
+/// permits.
 ///
-/// It is held from `accept` until the socket is closed and the last command has ended. Otherwise clients that
-/// disconnect while their commands wait could accumulate file descriptors and memory without limit.
+/// A connection holds its permit from `accept` until its socket is closed and its last command has ended.
+/// Otherwise clients that disconnect while their commands wait could accumulate file descriptors and memory
+/// without limit.
 pub struct ClientPermit {
     _guard: Arc<()>,
 }
@@ -31,19 +34,19 @@ pub struct ClientPermit {
 pub struct ClientPermits(Arc<()>);
 
 impl ClientPermits {
-    /// Counts one connection until the result is dropped.
+    /// Returns a new permit, which counts toward the limit until it is dropped.
     pub fn take(&self) -> ClientPermit {
         ClientPermit { _guard: Arc::clone(&self.0) }
     }
 
-    /// The number of permits, including those of connections that are not served yet, and of closed ones
-    /// whose commands are still running.
+    /// The number of permits in use. This includes the permits of accepted connections that no worker serves
+    /// yet, and of closed connections whose commands are still running.
     pub fn in_use(&self) -> usize {
         Arc::strong_count(&self.0) - 1
     }
 }
 
-/// Renders the node's metrics.
+/// A function that renders the node's metrics in the Prometheus text format.
 pub type MetricsRenderer = Arc<dyn Fn() -> String + Send + Sync>;
 
 /// The origin of a request to run commands on this worker.
@@ -56,7 +59,8 @@ pub enum RequestOrigin {
 
 /// A worker's client connections.
 pub trait Clients {
-    /// Starts the client-related background tasks, if this worker is responsible for them.
+    /// Starts the background tasks that exist once per node: keyspace notifications for expired keys, and the
+    /// refresh of ACL users. Only one worker runs them, so on the other workers this does nothing.
     fn start(self: Rc<Self>, worker: &Rc<Worker>);
 
     /// Takes ownership of a new RESP connection.
@@ -74,10 +78,11 @@ pub trait Clients {
     /// Closes the connection of client `id`.
     fn kill(&self, id: u64);
 
-    /// Applies changed ACL users to all connections, and closes those whose user was deleted.
+    /// Applies changed ACL users to all connections, and closes the connections whose user was deleted.
     fn users_changed(&self, worker: &Rc<Worker>);
 
-    /// Delivers the outcome of command `sequence` to the connection at index `connection_index`.
+    /// Delivers the outcome of command `sequence` to the connection at index `connection_index`. For a write,
+    /// `receipt` describes how far the write has been replicated.
     fn complete(
         &self,
         connection_index: u32,
@@ -94,8 +99,9 @@ pub trait Clients {
     fn evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]);
 
     /// Sends invalidation messages for client-side cache entries to this worker's clients, in order.
-    /// `changed_by` is the client that changed the keys. Returns the invalidations that are redirected to
-    /// other connections.
+    /// `changed_by` is the client that changed the keys. Invalidations for a client that uses
+    /// `CLIENT TRACKING REDIRECT` are not sent, but returned together with the client to which they are
+    /// redirected.
     fn invalidate(
         &self,
         worker: &Rc<Worker>,
@@ -103,8 +109,8 @@ pub trait Clients {
         changed_by: Option<u64>,
     ) -> Vec<(ClientId, Vec<Invalidation>)>;
 
-    /// Sends `reader` the invalidations redirected from another client. Returns whether `reader` is still
-    /// connected.
+    /// Sends `target` the invalidations that another client has redirected to it. Returns whether `target` is
+    /// still connected.
     fn invalidate_redirected(
         &self,
         worker: &Rc<Worker>,
@@ -112,7 +118,7 @@ pub trait Clients {
         invalidations: &[Invalidation],
     ) -> bool;
 
-    /// Notifies `reader` that the target of its invalidation redirect has disconnected.
+    /// Notifies `client` that the connection to which it redirects its invalidations has closed.
     fn redirect_broken(&self, worker: &Rc<Worker>, reader: ClientId);
 
     /// Delivers pending pub/sub messages to this worker's subscribers.
@@ -124,7 +130,8 @@ pub trait Clients {
     /// Handles a topology change, which may change the nodes that must know this worker's subscriptions.
     fn topology_changed(&self, worker: &Rc<Worker>);
 
-    /// Handles a [pub/sub](gyre_cluster::pubsub) message from the node and link `from`.
+    /// Handles a [pub/sub](gyre_cluster::pubsub) message. `from` is the node that sent the message, and the
+    /// link on which it arrived.
     ///
     /// # Errors
     /// The message is malformed.
@@ -139,10 +146,11 @@ pub trait Clients {
     /// Runs `commands` as one transaction on behalf of a client of `origin`, and sends the reply to `origin`.
     fn run(self: Rc<Self>, worker: &Rc<Worker>, origin: RequestOrigin, commands: &[u8]);
 
-    /// Cleans up after `link` has closed.
+    /// Removes the pub/sub subscriptions that a peer has announced on `link`, which has closed.
     fn link_closed(&self, worker: &Worker, link: LinkId);
 
-    /// Starts the requests that were waiting.
+    /// Continues to process the requests of connections that had to wait, for example because of
+    /// backpressure, and may now proceed.
     fn resume(&self, tick: &mut Tick<'_>);
 
     /// Whether there are requests to [resume](Clients::resume).
@@ -154,7 +162,7 @@ pub trait Clients {
     /// Releases the requests held back by backpressure, so that they can [resume](Clients::resume).
     fn release_backpressured(&self);
 
-    /// Sends the ready replies without blocking, at the end of an event-loop iteration.
+    /// Sends the replies that are ready, without blocking. Called at the end of an event-loop iteration.
     fn flush(&self, worker: &Rc<Worker>);
 
     /// Closes connections that have exceeded a time limit, such as the one for authenticating.

@@ -9,16 +9,17 @@ use gyre_cluster::node::NodeId;
 
 use crate::worker::links::DialTarget;
 
-/// A node's background activities. Its methods are called between event-loop iterations.
+/// The control plane: a node's background tasks, such as gossip and anti-entropy. The worker calls these
+/// methods between event-loop iterations.
 pub trait ControlPlane {
     /// Handles an input event.
     fn handle(self: Rc<Self>, input: ControlInput);
 
-    /// Reports a new outbound link to `peer`, dialed as `target`.
+    /// Reports a new outbound link to `peer`, which this worker reached by dialing `target`.
     fn linked(self: Rc<Self>, peer: &AuthenticatedPeer, target: &DialTarget);
 
-    /// Reports that the link to `peer`, dialed as `target`, has closed. `is_lost` means that no other link
-    /// has replaced it.
+    /// Reports that the outbound link to `peer`, which was opened by dialing `target`, has closed. `is_lost`
+    /// means that no newer link to `peer` has replaced it.
     fn unlinked(self: Rc<Self>, peer: NodeId, target: &DialTarget, is_lost: bool);
 
     /// Handles an encoded control plane message that arrived on `link`.

@@ -1,9 +1,13 @@
 //! Writes of rows with large values.
 //!
-//! Each is committed in its own batch on a blocking thread, so that the event loop keeps serving other
-//! requests and answering pings. The writes are serialized: they occupy only one disk thread, and small
-//! writes do not have to wait for memtable flushes. A requester that waits for such a row receives progress
-//! notifications. Rows commute, so their order does not matter.
+//! Each such row is committed in its own batch on a blocking thread, so that the event loop keeps serving
+//! other requests and answering pings. A node writes only one large row at a time. Large rows therefore
+//! occupy only one disk thread, and cannot fill RocksDB's memtables so fast that small writes would have to
+//! wait for a flush.
+//!
+//! While a large row is waiting or being written, the coordinator that requested the write is notified of
+//! progress, so that the request does not time out. Smaller rows may overtake a large one. That is harmless,
+//! because storing the same rows in any order gives the same result.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -23,11 +27,12 @@ use crate::peer::shared_buffers::SharedBuffers;
 use crate::worker::tick::{blocking, reason};
 use crate::worker::{Worker, maintenance};
 
-/// Size from which a value counts as large. One event-loop iteration commits hundreds of smaller ones in a
-/// few milliseconds.
+/// A value of at least this size counts as large. Smaller values are committed on the event loop, which can
+/// commit hundreds of them in a few milliseconds.
 pub const LARGE_VALUE_BYTES: usize = 128 << 10;
 
-/// A row with a [large](LARGE_VALUE_BYTES) body: a string, one element, or a patch of very many elements.
+/// A row with a [large](LARGE_VALUE_BYTES) body: a string, one element of a collection, or a *patch* (an
+/// atomic update of several elements) with very many elements.
 pub struct LargeRow {
     ticket: Ticket,
     db: u8,
@@ -41,7 +46,9 @@ pub struct LargeRow {
 }
 
 impl LargeRow {
-    /// Converts `row` if it is large, or else returns `None`.
+    /// Converts `row` to a `LargeRow` if it is large, or else returns `None`. The size of a patch includes
+    /// the copies of the key name that the store writes with each element. `ticket` identifies the write when
+    /// its result is reported to the coordinator.
     pub fn of(ticket: Ticket, row: &Row<'_>, buffers: &mut SharedBuffers) -> Option<LargeRow> {
         let Body::Value(value) = row.body else { return None };
         (value.len() + row.repeated_name_bytes() >= LARGE_VALUE_BYTES).then(|| LargeRow {
@@ -56,8 +63,8 @@ impl LargeRow {
         })
     }
 
-    /// Adds a hint for `target` to be stored with the row. Returns `false` if `key` and `missed` refer to
-    /// another row.
+    /// Adds a hint for `target` to be stored with the row. The hint says that `target` has missed the write
+    /// of `key` at `missed_version`. If that write is not this row, adds nothing and returns `false`.
     pub fn hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) -> bool {
         let is_own = (key.db, key.key, missed) == (self.db, &self.key[..], self.version);
         if is_own {
@@ -73,7 +80,9 @@ impl LargeRow {
         let mut batch = store.batch();
         let row = Row { key, cell, version, expiry, body: Body::Value(&self.value) };
         if row.repeated_name_bytes() > REPEATED_NAME_BYTES_MAX {
-            // Only a repair is this large: a client's write, which must be atomic, is rejected at this limit.
+            // The key name is stored with every element, and these copies are too large for one batch.
+            // Splitting the row gives up atomicity, but only a repair can get here: a client's write, which
+            // must be atomic, is rejected if it exceeds this limit.
             store.push_in_batches(&mut batch, row.patched_rows())?;
         } else {
             batch.push_shared(&row, Arc::new(self.value.clone()));
@@ -88,8 +97,9 @@ impl LargeRow {
 /// Interval between progress notifications to a waiting requester.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Awaits the given future. While `has_progress` reports progress, periodically notifies the requester of `ticket`, which
-/// restarts its timeout.
+/// Awaits `future`. Meanwhile calls `has_progress` every [`PROGRESS_INTERVAL`], and each time that it returns
+/// `true`, notifies the local or remote coordinator that is waiting for the request `ticket`. That
+/// coordinator then restarts the request's timeout.
 pub async fn with_progress<T>(
     worker: &Rc<Worker>,
     ticket: Ticket,
@@ -147,8 +157,9 @@ pub async fn store(worker: Rc<Worker>, row: LargeRow) {
     });
 }
 
-/// Commits `batch`, a large transaction log entry, serialized with the large rows, and reports the result to
-/// the coordinator.
+/// Commits `batch`, which holds a large entry of the transaction log, and reports the result to the
+/// coordinator. The commit takes the same lock as the writes of large rows, so only one of them runs at a
+/// time.
 pub async fn log(worker: Rc<Worker>, ticket: Ticket, mut batch: Batch) {
     let store = Arc::clone(&worker.node().store);
     let guard = worker.node().large_row_lock.lock().await;

@@ -1,16 +1,19 @@
 //! Per-key locks that serialize read-modify-writes across this node's workers.
 //!
-//! Keys are identified by a 64-bit hash; a collision causes needless but harmless waiting. The table is
-//! striped: each lock or unlock briefly holds one mutex, which is rarely contended.
+//! Keys are identified by a 64-bit hash; a collision causes needless but harmless waiting. The table of locks
+//! is divided into *stripes*, each with its own mutex. Locking or unlocking a key briefly holds the mutex of
+//! one stripe, which is rarely contended.
 
 use gyre_cluster::coordinator::{LockRequest, LockResult, LockedKey, OpId};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-/// About the usual number of concurrent operations, so that a stripe typically holds at most one key.
+/// The number of stripes. It is roughly the usual number of concurrent operations, so that a stripe typically
+/// holds at most one key.
 const STRIPES: usize = 1024;
 
-/// An operation that waits for a key lock: its worker, and its ID in that worker's coordinator.
+/// An operation that waits for a key lock, identified by the index of its worker and by its ID in that
+/// worker's coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LockWaiter {
     pub worker: usize,
@@ -22,7 +25,7 @@ pub struct NodeKeyLocks {
     stripes: Box<[Mutex<Stripe>]>,
 }
 
-/// The locked keys of a stripe. The first is stored inline.
+/// The locked keys of a stripe, each with its hash. The first key is stored inline, without an allocation.
 type Stripe = SmallVec<[(u64, LockedKey<LockWaiter>); 1]>;
 
 impl Default for NodeKeyLocks {
@@ -32,7 +35,8 @@ impl Default for NodeKeyLocks {
 }
 
 impl NodeKeyLocks {
-    /// Acquires the lock of `key_hash`, or queues `waiter` if `claim` is allowed to wait.
+    /// Acquires the lock of `key_hash` if it is free. Otherwise queues `waiter` if the wait policy of
+    /// `request` allows it to wait, or else rejects the request.
     pub fn lock(&self, key_hash: u64, waiter: LockWaiter, claim: LockRequest) -> LockResult {
         let Some(stripe) = self.stripe(key_hash) else { return LockResult::Acquired };
         let mut stripe = stripe.lock();

@@ -9,9 +9,9 @@ use crate::worker::Worker;
 /// A task that runs on a worker between event-loop iterations.
 pub type MailboxTask = Box<dyn FnOnce(&Rc<Worker>) + Send>;
 
-/// The sending side of a worker's mailbox. The channel is unbounded, but its contents are limited by
-/// `maxclients`, the number of peers and the operations in flight; each peer has only one or two anti-entropy
-/// steps outstanding.
+/// The sending side of a worker's mailbox. The channel is unbounded, but the number of tasks in it is limited
+/// by `maxclients`, the number of peers and the number of operations in flight. Anti-entropy cannot fill it
+/// either, because each peer has only one or two anti-entropy requests outstanding.
 pub type Mailbox = UnboundedSender<MailboxTask>;
 
 /// Creates a mailbox and its receiver.

@@ -1,5 +1,6 @@
-//! Store maintenance: syncs the store and checks disk space once per second. Changes of the store's state
-//! (failed, full, writable again) are announced once to the workers, to peers and in the log.
+//! Store maintenance: syncs the store and checks disk space once per second. When the store fails, becomes
+//! full or becomes writable again, that change is *announced* once: it is logged, and the workers and the
+//! peers are notified.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::thread;
@@ -17,7 +18,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The store state that was last announced.
 #[derive(Default)]
 pub struct AnnouncedStoreState {
-    /// A [`StoreHealth`].
+    /// A [`StoreHealth`], cast to `u8`.
     state: AtomicU8,
     /// Whether disk space is low.
     is_low: AtomicBool,
@@ -46,7 +47,8 @@ pub fn run(node: &Node, stop: &AtomicBool) {
     }
 }
 
-/// Announces the store's state if it has changed. Cheap otherwise.
+/// Announces the store's state if it has changed since the last announcement. If it has not changed, the call
+/// is cheap.
 pub fn announce_state(node: &Node) {
     let state = StoreHealth::of(&node.store);
     let announced = &node.announced_store_state.state;
@@ -85,8 +87,9 @@ pub fn warning(node: &Node) -> Option<String> {
     Some(format!("{message} ({dir}: {} MiB free, disk-reserve {} MiB)", free >> 20, reserve >> 20))
 }
 
-/// Logs a failed store operation. Uses debug level if the store is known to be failed or full, which was
-/// already logged, or if the slot is [incomplete](StorageError::Incomplete), which other replicas cover.
+/// Logs a failed store operation. Two kinds of error are logged only at debug level. If the store has failed
+/// or is full, that was already logged when it was announced. If the slot is
+/// [incomplete](StorageError::Incomplete), other replicas serve the read.
 pub fn log_error(error: &StorageError, operation: &str) {
     match error {
         StorageError::Poisoned { .. } | StorageError::Full { .. } | StorageError::Incomplete => {

@@ -1,10 +1,11 @@
 //! Workers: a thread-per-core design. Each worker has its own client connections, its own coordinator and its
 //! own link to every peer.
 //!
-//! In each event-loop iteration (tick), tasks with readable sockets parse requests and messages and
-//! start them. Once all ready input is consumed, the iteration ends: outcomes are delivered, the new rows are
-//! committed as one batch, and each link and client socket is written once. Batches therefore grow with the
-//! load, and the request path takes no locks and crosses no threads.
+//! In each event-loop iteration (*tick*), the tasks whose sockets are readable parse client requests and peer
+//! messages, and start the operations that these ask for. Once all ready input is consumed, the iteration
+//! ends: the outcomes of finished operations are delivered to their clients, the new rows are committed as
+//! one batch, and each link and client socket is written once. Batches therefore grow with the load. The
+//! common request path takes no locks and stays on one thread.
 
 pub mod backpressure;
 pub mod clients;
@@ -45,8 +46,8 @@ use crate::worker::shell::WorkerShell;
 pub use shell::tag_of;
 pub use start::start;
 
-/// Timer granularity. The coordinator's deadlines may fire this late, so that under load many are handled
-/// together.
+/// Timer granularity. The coordinator may handle a deadline up to this much too late, so that under load one
+/// wakeup of the timer handles many deadlines.
 const TIMER_GRANULARITY: Duration = Duration::from_millis(5);
 
 /// One worker. Confined to its thread, where tasks share it through `Rc`.
@@ -60,11 +61,14 @@ pub struct Worker {
     backpressure: BackpressureQueue,
     /// Wakes the task that ends event-loop iterations.
     tick_wakeup: Notify,
+    /// Whether the end of the current event-loop iteration has been scheduled.
     is_tick_end_due: Cell<bool>,
-    /// Wakes the coordinator's timer task if it would sleep past the next deadline.
+    /// Wakes the timer task, which lets the coordinator handle its deadlines, if that task would otherwise
+    /// sleep past the next deadline.
     timer_wakeup: Notify,
+    /// The time until which the timer task is sleeping.
     timer_deadline: Cell<MonoMicros>,
-    /// Average duration of a disk read in the latest batch.
+    /// Average duration of a disk read in the latest batch of reads.
     read_latency: Cell<Duration>,
     /// Members for which this worker has a dial task.
     dialed: RefCell<HashSet<NodeId>>,
@@ -79,7 +83,8 @@ pub struct OutcomeFuture(oneshot::Receiver<(Outcome, Option<Receipt>)>);
 const STOPPED: Outcome = Outcome::Failed(Failure::Overloaded);
 
 impl OutcomeFuture {
-    /// Waits for the outcome of a write, and its receipt.
+    /// Waits for the outcome of a write, and for its receipt, which describes how far the write has been
+    /// replicated.
     pub async fn with_receipt(self) -> (Outcome, Option<Receipt>) {
         self.0.await.unwrap_or((STOPPED, Some(Receipt::UNKNOWN)))
     }
@@ -93,12 +98,14 @@ impl Future for OutcomeFuture {
     }
 }
 
+/// The worker's coordinator, which is a pure core, and the shell that performs the coordinator's I/O.
 struct State {
     core: Coordinator,
     shell: WorkerShell,
 }
 
-/// The context of one step of work within an event-loop iteration (tick).
+/// The context of one *step*: a piece of synchronous work that has exclusive access to the worker's
+/// coordinator and shell. An event-loop iteration (tick) consists of many steps.
 pub struct Tick<'a> {
     pub core: &'a mut Coordinator,
     pub shell: &'a mut WorkerShell,
@@ -179,7 +186,8 @@ impl Worker {
         work(&mut Tick { core, shell, now: self.now(), worker: self, node: &self.node, config: &config })
     }
 
-    /// Schedules the end of the current event-loop iteration, because there is work to do then.
+    /// Schedules the end of the current event-loop iteration, at which outcomes are delivered, rows are
+    /// committed and sockets are flushed.
     pub fn schedule_tick_end(&self) {
         if !self.is_tick_end_due.replace(true) {
             self.tick_wakeup.notify_one();
@@ -191,7 +199,8 @@ impl Worker {
         inspect(&self.state.borrow().core)
     }
 
-    /// Starts an operation on behalf of a task, and returns a future of its outcome.
+    /// Starts an operation on behalf of an async task, and returns a future of its outcome. `start` must pass
+    /// the given [`Tag`] to the coordinator, because the tag routes the outcome to the future.
     pub fn execute(
         self: &Rc<Self>,
         start: impl FnOnce(&mut Coordinator, &mut WorkerShell, Now, Tag),
@@ -214,15 +223,17 @@ impl Worker {
         self.state.borrow().core.in_flight()
     }
 
-    /// The time of the coordinator's next tick: soon if requests are held back by backpressure, or else at
-    /// the next deadline. An idle coordinator also ticks periodically, to detect unresponsive peers.
+    /// The time at which the timer task should next run: soon if requests are held back by backpressure, or
+    /// else at the coordinator's next deadline. Even without a deadline, the task runs every [`IDLE_TICK`],
+    /// so that the coordinator can detect unresponsive peers.
     fn next_timer_deadline(&self, now: MonoMicros) -> MonoMicros {
         let due = if self.has_backpressured() { Some(now) } else { self.state.borrow().core.next_deadline() };
         let idle = now + IDLE_TICK;
         due.map_or(idle, |due| due.clamp(now + TIMER_GRANULARITY, idle))
     }
 
-    /// Wakes the timer task if it would miss the next deadline by more than a tick.
+    /// Wakes the timer task if it would otherwise sleep past the next deadline by more than
+    /// [`TIMER_GRANULARITY`].
     fn wake_timer(&self) {
         if self.next_timer_deadline(self.now().mono) < self.timer_deadline.get() {
             self.timer_wakeup.notify_one();

@@ -33,29 +33,34 @@ use crate::worker::mailbox::Mailbox;
 use crate::worker::maintenance::AnnouncedStoreState;
 use crate::worker::wait_queues::WaitQueues;
 
+/// The name of the store's metadata record that holds the topology.
 pub(crate) const META_TOPOLOGY: &str = "topology";
 
 /// The state that all workers of a node share. Built once at startup.
 pub struct Node {
-    /// This node's ID, which is also the second part of every version that it assigns.
+    /// This node's ID. Every version that this node assigns consists of a timestamp and this ID.
     pub id: NodeId,
-    /// The node's incarnation history.
+    /// The node's persisted identity, including the history of its incarnation numbers.
     pub identity: LocalIdentity,
-    /// The actor ID under which this process writes counter cells. An actor must never repeat a row of a
-    /// cell, so the ID is random for each start: no earlier process has used it, even if the disk or unsynced
-    /// writes were lost.
+    /// The actor ID under which this process writes counter and sibling cells. An actor computes each new row
+    /// of its cell from the previous row in its own store, so it must never continue after losing one of
+    /// those rows. The ID is therefore random for each start: no earlier process has used it, even if the
+    /// disk or unsynced writes were lost.
     pub actor: Actor,
-    /// The writer ID for list pushes. See
-    /// [`CoordinatorConfig::writer_id`](gyre_cluster::coordinator::CoordinatorConfig).
+    /// The *writer ID*, which identifies this node as the author of the list elements that it pushes, and of
+    /// the increments that it commits by compare-and-set or in a transaction.
+    /// [`CoordinatorConfig::writer_id`](gyre_cluster::coordinator::CoordinatorConfig) explains when it
+    /// changes.
     pub writer_id: Arc<AtomicU64>,
-    /// See [`CoordinatorConfig::liveness_changes`](gyre_cluster::coordinator::CoordinatorConfig).
+    /// The number of times that the set of live peers has changed. The coordinators of all workers share this
+    /// counter.
     pub liveness_changes: Arc<AtomicU64>,
     /// This node's unfinished transactions, including those from before the last restart.
     pub transactions: Arc<TransactionTable>,
-    /// A random ID of this process. Distinguishes a node that has dialed itself from two nodes with the same
-    /// node ID.
+    /// A random ID of this process. If the other end of a connection has this node's ID, the instance ID
+    /// shows whether the node has dialed itself, or has reached a second process with the same node ID.
     pub instance: u128,
-    /// The settings, replaced as a whole by CONFIG SET.
+    /// The settings, replaced as a whole by `CONFIG SET`.
     pub config: ArcSwap<Config>,
     /// The TLS credentials.
     pub tls: TlsState,
@@ -64,9 +69,11 @@ pub struct Node {
     pub clock: Arc<HybridClock>,
     /// Messages rejected because the sender's clock was too far ahead.
     pub clock_rejections: AtomicU64,
-    /// The rings of the current topology. Empty until the cluster has bootstrapped.
+    /// The rings of the current topology. There are several because a ring transition involves both old and
+    /// new owners. All are empty until the cluster has bootstrapped.
     pub rings: ArcSwap<Rings>,
-    /// The topology, or `None` until the cluster has bootstrapped. Changed only by [`Node::install_topology`].
+    /// The topology, or `None` until the cluster has bootstrapped. Changed only by
+    /// [`Node::install_topology`].
     pub topology: ArcSwap<Option<Topology>>,
     /// The status of background activities, published by the control plane.
     pub control: ArcSwap<ControlStatus>,
@@ -76,9 +83,11 @@ pub struct Node {
     pub clients: AtomicUsize,
     /// Whether the ACL users have been loaded since startup.
     pub has_users: AtomicBool,
-    /// Whether the ACL users deny anything to a client without credentials. True while they are unknown.
+    /// Whether the ACL denies anything to a client without credentials. True until the ACL users have been
+    /// loaded.
     pub restricts_anonymous: AtomicBool,
-    /// Cloned by each connection that uses client-side caching, so that the reference count tracks them.
+    /// Each connection that uses client-side caching (`CLIENT TRACKING`) holds a clone of this `Arc`, so the
+    /// reference count shows whether there is any such connection.
     pub trackers: Arc<()>,
     /// Per-key locks for read-modify-writes.
     pub locks: NodeKeyLocks,
@@ -94,14 +103,14 @@ pub struct Node {
     pub started_at: UnixMillis,
     /// Monotonic time of startup.
     started: Instant,
-    /// 40 hex digits that change with every start (INFO `run_id`).
+    /// 40 hex digits that change with every start (`run_id` in `INFO`).
     pub run_id: String,
     /// Set on SIGTERM: the node accepts no new connections, and then stops.
     pub stopping: AtomicBool,
     /// Set while `max-data` is reached and no key can be evicted. This node then rejects client writes that
     /// add data, but still accepts rows from peers, including tombstones.
     pub is_over_limit: AtomicBool,
-    /// The fatal error that is stopping the process, for the operator to fix.
+    /// The fatal error that is stopping the process, if any. The operator must fix its cause.
     pub fatal_error: OnceLock<String>,
     /// Set if the process must exit and restart with an empty store ([`crate::control::rejoin`]).
     pub rejoining: AtomicBool,
@@ -126,8 +135,9 @@ impl Node {
             return Err(StartupError::Identity { reason: message.into() });
         }
         if let Some(topology) = &topology {
-            // A crash may have occurred between storing the topology and its flush versions, and a node that
-            // rejoins empty has only the topology.
+            // Copy the topology's flush versions to the store, which may lack them in two cases: the node
+            // crashed after storing the topology but before storing the flush versions, or it is rejoining
+            // empty and has kept only the topology.
             store.set_flush_versions(&topology.flush_versions_by_database())?;
         }
         std::thread::sleep(store.startup_delay(UnixMillis(wall_us() / 1_000)));
@@ -216,20 +226,23 @@ impl Node {
         self.clock.at(MonoMicros(u64::try_from(self.uptime().as_micros()).unwrap_or(u64::MAX)))
     }
 
-    /// The incarnation of this process, which increases at every start. It also increases at runtime if the
-    /// cluster knows a later one, from before a disk loss or from another copy of the data directory.
+    /// The incarnation number of this process, which increases at every start. It also increases at runtime
+    /// if the cluster has seen a higher number for this node. That number was used before the node lost its
+    /// disk, or by a process that ran on another copy of the data directory.
     pub fn incarnation(&self) -> u64 {
         self.identity.incarnation()
     }
 
-    /// Moves to an incarnation above `incarnation`, which another process used after the data directory was
-    /// copied, and publishes that in the topology. May block on disk I/O.
+    /// Moves to an incarnation number above `incarnation`, and publishes the new number in the topology.
+    /// Called when the data directory turns out to be a stale copy: another process has used `incarnation`
+    /// since the copy was made. May block on disk I/O.
     pub fn advance_incarnation(&self, incarnation: u64) -> Result<(), StorageError> {
         self.identity.advance_if_stale(&self.store, incarnation, &self.ring())?;
         self.install_topology(|current| {
             let mut topology = current?.clone();
-            // The entry was valid when the node joined, so renewing it cannot exceed the bounds. It gets a
-            // new disk ID because the node has lost the Paxos promises made since the copy.
+            // This node's member entry gets a new disk ID, because the node has lost the Paxos promises that
+            // it made after the copy was taken, and Paxos counts no votes under the old ID. The entry was
+            // valid when the node joined, so `renew` does not reject it as invalid.
             let member = Member { disk_id: self.incarnation(), ..self.member() };
             topology.renew(&member).ok()?.any().then_some(topology)
         })
@@ -256,7 +269,7 @@ impl Node {
         self.statistics.iter().any(|worker| worker.lock().unresponsive.contains(&member))
     }
 
-    /// Whether `member` rejects writes of values because its disk is full.
+    /// Whether the disk of `member` is full, so that it rejects all writes except deletes.
     pub fn is_full(&self, member: NodeId) -> bool {
         if member == self.id {
             self.store.is_full()
@@ -293,7 +306,8 @@ impl Node {
     pub fn member(&self) -> Member {
         let config = self.config.load();
         let host = |announced: &Option<String>, bound| announced.clone().unwrap_or_else(|| host_of(bound));
-        // Protected mode would reject remote clients, so advertise an address that local clients can use.
+        // In protected mode without a password, the node rejects remote clients, so advertise an address that
+        // local clients can use.
         let is_local = config.protected_mode && config.requirepass.is_empty();
         let client_bind = if is_local { config.bind.local_ip() } else { config.bind.remote_ip() };
         let peer_bind = peer_bind(&config).map_or(client_bind, |addresses| addresses.remote_ip());
@@ -342,16 +356,18 @@ impl Node {
         let current = self.topology.load_full();
         let Some(topology) = change((*current).as_ref()) else { return Ok(false) };
         let rings = match &*current {
-            // Reuse the rings if the plan is unchanged, as after FLUSHDB or a restart: building them is slow
-            // in a large cluster.
+            // The rings depend only on the plan, the part of the topology that assigns slots to nodes.
+            // Building them is slow in a large cluster, so reuse them if the plan is unchanged, as it is
+            // after `FLUSHDB` or the restart of a member.
             Some(current) if current.plan == topology.plan => self.rings.load_full(),
             _ => Arc::new(topology.plan.rings()),
         };
         if let Some(current) = &*current
             && current.plan.era() != topology.plan.era()
         {
-            // A forced recovery skips streaming, so the newly owned slots serve no replica reads until
-            // anti-entropy has completed.
+            // The era changes when an operator forces a recovery after a majority of the owners was lost. A
+            // forced recovery reassigns slots without streaming their data, so this node serves no replica
+            // reads for its new slots until anti-entropy has completed.
             let mut new_slots = identity::shared_slots(&rings.joint, self.id);
             new_slots.subtract(&identity::shared_slots(&self.rings.load().current, self.id));
             self.store.mark_incomplete(&new_slots)?;
@@ -394,7 +410,7 @@ impl Node {
         u16::try_from(self.mailboxes.len()).unwrap_or(u16::MAX).saturating_sub(1)
     }
 
-    /// Runs `task` on worker `index`. Drops it if the worker has already exited during shutdown.
+    /// Runs `task` on worker `index`. Drops the task if the worker has already exited during shutdown.
     pub fn on_worker(&self, index: usize, task: impl FnOnce(&Rc<Worker>) + Send + 'static) {
         if let Some(mailbox) = self.mailboxes.get(index) {
             let _ = mailbox.send(Box::new(task));
@@ -420,8 +436,8 @@ impl Node {
         self.on_control_plane(|plane| plane.handle(input));
     }
 
-    /// Raises the flush version of `databases` to at least `version`. It is persisted, and recorded in the
-    /// topology so that it also reaches nodes that are currently down.
+    /// Raises the flush version of `databases` to at least `version`. The flush version is persisted, and
+    /// recorded in the topology so that it also reaches nodes that are currently down.
     pub fn raise_flush_versions(
         &self,
         databases: DatabaseRange,
@@ -442,7 +458,8 @@ pub fn wall_us() -> u64 {
     u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// The default advertised host: the bind address, or this machine's own address if that is a wildcard.
+/// The default advertised host: the bind address, or this machine's own address if the bind address is a
+/// wildcard.
 fn host_of(bind: IpAddr) -> String {
     if !bind.is_unspecified() {
         return bind.to_string();

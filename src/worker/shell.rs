@@ -26,10 +26,11 @@ use crate::worker::large::{LARGE_VALUE_BYTES, LargeRow};
 use crate::worker::locks::LockWaiter;
 use crate::worker::node::Node;
 
-/// Tags with this bit set belong to tasks; all others identify commands of sessions.
+/// A [`Tag`] identifies the recipient of an operation's outcome. If this bit is set, the recipient is an
+/// async task. Otherwise it is a command of a client session.
 const TASK: u64 = 1 << 63;
 
-/// The tag of command `sequence` of the session with connection index `index`.
+/// The tag for the command with the number `sequence` on the client connection with the index `index`.
 pub fn tag_of(index: u32, sequence: u32) -> Tag {
     Tag(u64::from(index) << 32 | u64::from(sequence))
 }
@@ -43,11 +44,12 @@ pub fn session_of(tag: Tag) -> Option<(u32, u32)> {
     Some((index, u32::try_from(tag.0 & u64::from(u32::MAX)).unwrap_or(u32::MAX)))
 }
 
-/// Number of read-modify-writes after which an event-loop iteration ends early. Each takes two hops: to the
-/// primary, then to the other replicas. With unbounded iterations the nodes would work in lockstep; shorter
-/// ones let the hops overlap.
+/// Number of read-modify-writes after which an event-loop iteration ends early. Each read-modify-write takes
+/// two network hops: to the primary, and from there to the other replicas. With unbounded iterations, each
+/// node would sit idle while the previous one processes a whole batch. Shorter iterations let the nodes work
+/// at the same time.
 const RMWS_PER_TICK_MAX: usize = 32;
-/// Maximum number of bytes of a key that appear in the log.
+/// When a key is logged, it is truncated to this many bytes.
 const LOGGED_KEY_BYTES_MAX: usize = 128;
 /// Minimum interval, per worker, between log lines that a client can trigger at will.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,7 +59,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 pub struct LogLimiter(Option<Instant>);
 
 impl LogLimiter {
-    /// Whether a line may be logged now.
+    /// Returns whether a line may be logged now. If so, no further line is allowed for [`LOG_INTERVAL`].
     pub fn allow(&mut self) -> bool {
         let now = Instant::now();
         let is_due = self.0.is_none_or(|last| now.duration_since(last) >= LOG_INTERVAL);
@@ -75,11 +77,12 @@ pub enum LocalReadResult {
     Nothing,
     /// A record of this many bytes was found in memory.
     Bytes(usize),
-    /// The read is deferred, because it needs disk I/O or is large.
+    /// The read is deferred, because it needs disk I/O, because the record is large, or because the send
+    /// queue to the requesting peer is full.
     OnDisk,
 }
 
-/// A read that needs disk I/O.
+/// A read that was deferred to the threads that may block on disk I/O.
 pub struct DiskRead {
     /// The coordinator's handle for the read.
     pub ticket: Ticket,
@@ -91,7 +94,7 @@ pub struct DiskRead {
 pub struct BatchEntry {
     /// The coordinator's handle for the write.
     pub ticket: Ticket,
-    /// For a string or a tombstone: the key's hash and the row's timestamp.
+    /// The key's hash and the row's timestamp, if the entry is a register row (a string or a tombstone).
     pub string: Option<(u64, Hlc)>,
 }
 
@@ -111,11 +114,13 @@ pub struct WorkerShell {
     node: Arc<Node>,
     /// The rows of this event-loop iteration.
     pub batch: Batch,
-    /// One entry for each row and hint in the batch, identifying the operation to notify.
+    /// One entry for each row, hint and transaction log entry in the batch. It identifies the operation to
+    /// notify after the commit.
     pub batch_entries: Vec<BatchEntry>,
     /// Outcomes to deliver to sessions, each with its connection index and command sequence number.
     pub finished: Vec<((u32, u32), Outcome, Option<Receipt>)>,
-    /// Operations of this worker that have been granted the lock that they waited for.
+    /// Operations of this worker that have been granted the key lock that they waited for, each with the hash
+    /// of the key.
     pub locked: Vec<(OpId, u64)>,
     /// Number of read-modify-writes that this iteration has started locally or forwarded to their primaries.
     rmws: usize,
@@ -127,7 +132,7 @@ pub struct WorkerShell {
     pub scans: Vec<(Ticket, ScanRange)>,
     /// Slots whose local keys are to be counted.
     pub counts: Vec<(Ticket, SlotSet)>,
-    /// Large rows to store.
+    /// Rows whose values are so large that they are stored separately from `batch`, on another thread.
     pub large_rows: Vec<LargeRow>,
     /// Large transaction log entries, each in its own batch.
     pub large_log_entries: Vec<(Ticket, Batch)>,
@@ -135,6 +140,7 @@ pub struct WorkerShell {
     pub flush_versions: Vec<(Ticket, DatabaseRange, Version)>,
     /// The send queues to peers.
     pub outboxes: Outboxes,
+    /// The channel to each async task that waits for an outcome. The task's tag contains its index here.
     tasks: Slab<oneshot::Sender<(Outcome, Option<Receipt>)>>,
     sibling_log_limiter: LogLimiter,
 }
@@ -163,13 +169,15 @@ impl WorkerShell {
         }
     }
 
-    /// Allocates a tag for a task, and returns it with the receiver of its outcome.
+    /// Allocates a tag for an operation that an async task starts. Returns the tag and the channel on which
+    /// the operation's outcome will arrive.
     pub fn task_tag(&mut self) -> (Tag, oneshot::Receiver<(Outcome, Option<Receipt>)>) {
         let (sender, receiver) = oneshot::channel();
         (Tag(TASK | self.tasks.insert(sender) as u64), receiver)
     }
 
-    /// Whether this iteration has started enough read-modify-writes that their next hop should be sent now.
+    /// Whether this iteration has started so many read-modify-writes that it should end now, so that their
+    /// messages are sent to the peers.
     pub fn is_full(&self) -> bool {
         self.rmws >= RMWS_PER_TICK_MAX && self.outboxes.is_any_connected()
     }
@@ -195,7 +203,7 @@ impl AsRef<[u8]> for SharedValue {
     }
 }
 
-/// The link on which a peer requested the full record for `ticket`, if it is such a read.
+/// If `ticket` belongs to a peer's request for a full record, returns the link on which the request arrived.
 pub fn record_reply_link(ticket: Ticket) -> Option<LinkId> {
     match ticket {
         Ticket::Peer { link, reply_kind: PeerReplyKind::Found, .. } => Some(link),
@@ -310,7 +318,8 @@ impl coordinator::Shell for WorkerShell {
                 self.last_read = LocalReadResult::Bytes(record.assembled_bytes());
                 Some(record)
             }
-            // On a store error, the blocking read retries and reports it.
+            // This includes store errors: the read is repeated on a disk thread, which reports the error if
+            // it occurs again.
             _ => {
                 self.last_read = LocalReadResult::OnDisk;
                 self.disk_reads.push(DiskRead { ticket, key: KeyBuf::of(key) });

@@ -1,4 +1,5 @@
-//! A worker's thread: its runtime, mailbox loop and background tasks.
+//! A worker's thread: its runtime, its background tasks, and the loop that runs the closures that other
+//! threads send to its *mailbox*.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -77,7 +78,8 @@ async fn run(
     let mut core =
         Coordinator::new(core_config, Arc::clone(&node.clock), Arc::clone(&node.rings.load().routing));
     core.resume_at_epoch(node.routed_since());
-    // Worker 0 runs the control plane and has no links for requests, so worker 1 recovers transactions.
+    // Recovering unfinished transactions requires sending requests to peers. Worker 0 runs the control plane
+    // and has no links for such requests, so worker 1 does the recovery.
     if index == 1 {
         core.recover_transactions(node.now());
     }
@@ -106,8 +108,8 @@ async fn run(
     stop(&worker).await;
 }
 
-/// The coordinator's timer loop: ticks at each deadline, and periodically when idle. Sleeps in between,
-/// because every tick costs an event-loop iteration.
+/// The coordinator's timer loop. It calls [`Coordinator::tick`] at each of the coordinator's deadlines, and
+/// periodically if there is none. It sleeps in between, because every call costs an event-loop iteration.
 async fn run_timer(worker: Rc<Worker>) {
     loop {
         let now = worker.now().mono;
@@ -126,6 +128,7 @@ async fn run_timer(worker: Rc<Worker>) {
     }
 }
 
+/// Periodically closes the client connections that have exceeded a timeout.
 async fn close_overdue(worker: Rc<Worker>) {
     loop {
         tokio::time::sleep(TIMEOUT_CHECK_INTERVAL).await;
@@ -136,7 +139,8 @@ async fn close_overdue(worker: Rc<Worker>) {
 /// Waits a bounded time for commands in progress to finish, then closes all connections.
 async fn stop(worker: &Rc<Worker>) {
     worker.clients.stop_accepting();
-    // Includes operations forwarded by peers, whose clients are waiting too.
+    // `operations` also counts the operations that peers have forwarded to this node, because clients of
+    // those peers are waiting for them.
     let is_busy = || worker.clients.are_busy() || worker.operations() > 0;
     let drained = async {
         loop {

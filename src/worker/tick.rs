@@ -1,4 +1,5 @@
-//! The end of an event-loop iteration: deliver outcomes, commit the batch, flush the sockets.
+//! The end of an event-loop iteration (a *tick*): the worker delivers outcomes, commits the batch, and
+//! flushes the sockets.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,8 +14,8 @@ use crate::worker::shell::{BatchEntry, DiskRead, wants_versions};
 use crate::worker::start::DISK_THREADS_MAX;
 use crate::worker::{Tick, Worker, large, maintenance};
 
-/// Maximum number of deliver-and-commit rounds before a flush. Each round's outcomes may unblock further
-/// requests.
+/// Maximum number of times that the worker delivers outcomes and commits the batch before it flushes the
+/// sockets. It repeats these steps because delivered outcomes may unblock further requests.
 const ROUNDS_MAX: usize = 64;
 /// Target duration of the batch of disk reads given to one thread.
 const READ_BATCH_DURATION: Duration = Duration::from_micros(300);
@@ -24,7 +25,7 @@ impl Worker {
     pub(super) async fn run_tick_loop(self: Rc<Self>) {
         loop {
             self.tick_wakeup.notified().await;
-            // The iteration may already have been ended early because it was full.
+            // The iteration may already have been ended early by `end_tick_if_full`.
             if self.is_tick_end_due.get() {
                 self.end_tick();
             }
@@ -38,8 +39,8 @@ impl Worker {
         }
     }
 
-    /// Ends the current iteration if it is full, so that peers can work on its requests while this worker
-    /// reads the remaining input.
+    /// Ends the current iteration early if it has started many read-modify-writes, so that peers can work on
+    /// them while this worker reads the remaining input.
     pub fn end_tick_if_full(self: &Rc<Self>) {
         if self.state.borrow().shell.is_full() {
             self.end_tick();
@@ -68,12 +69,13 @@ impl Worker {
         self.wake_timer();
     }
 
-    /// Raises the durable clock mark above every assigned timestamp before those are sent, even if no row is
-    /// stored locally. After a restart, the node therefore never assigns a timestamp below an acknowledged
-    /// one.
+    /// Persists an upper bound on all timestamps that this node has assigned, before any of them is sent to a
+    /// peer. This is done even if no row is stored locally. After a restart, the node therefore never assigns
+    /// a timestamp below that of an acknowledged write.
     ///
-    /// A poisoned store cannot persist the mark. The node then relies on the time that a majority of members
-    /// agrees on after the restart being past the timestamps that it assigned as a coordinator.
+    /// A store that rejects all writes after a failure cannot persist the bound. The node then relies on
+    /// clock agreement: after the restart it waits until a majority of members agrees on the time, and
+    /// assumes that this time is later than all timestamps that it assigned before.
     fn persist_clock(&self) {
         if self.control_plane.get().is_some() {
             // The control plane assigns no timestamps, and must not block on the disk.
@@ -118,7 +120,8 @@ impl Worker {
         for read in deferred_reads {
             tokio::task::spawn_local(read_after_backpressure(Rc::clone(self), read));
         }
-        // Adjacent reads of one key share a record.
+        // Sorting makes the reads of one key adjacent, so that `read_from_disk` reads the record only once
+        // for all of them.
         reads.sort_by_key(|read| read.key.key().hash64());
         // Waking a thread costs more than a read from the page cache, so fast reads are batched. Slow reads
         // are spread over threads to run in parallel.
@@ -157,8 +160,8 @@ impl Worker {
     }
 }
 
-/// Resumes the operations that were granted a lock. Each reads its key next, so the keys are prefetched in
-/// groups to overlap the memory latency.
+/// Resumes the operations that were granted a lock. Each operation reads its key next, so the row cache
+/// entries of several keys are prefetched together, which lets their CPU cache misses overlap.
 fn grant_locks(tick: &mut Tick<'_>) {
     for group in std::mem::take(&mut tick.shell.locked).chunks(PREFETCH_KEYS_MAX) {
         tick.node.store.prefetch(group.iter().map(|(_, key_hash)| *key_hash));
@@ -196,7 +199,8 @@ async fn read_after_backpressure(worker: Rc<Worker>, read: DiskRead) {
     read_from_disk(worker, vec![read]).await;
 }
 
-/// A batch of disk reads delivers its records once they take this much memory, and then continues.
+/// Once the records that a batch of disk reads has collected take this many bytes, they are delivered before
+/// the remaining reads of the batch continue.
 const READ_BATCH_BYTES_MAX: usize = 16 << 20;
 
 async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
@@ -230,6 +234,8 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
         worker.read_latency.set(elapsed / u32::try_from(found.len()).unwrap_or(u32::MAX).max(1));
         worker.step(|tick| {
             for (read, found) in found {
+                // `Some(None)` means that the key holds a large collection, which was not read. `None` means
+                // that the read failed.
                 match found {
                     Some(None) => drop(tokio::task::spawn_local(read_large(Rc::clone(&worker), read))),
                     found => tick.core.on_local_record(tick.shell, tick.now, read.ticket, found.flatten()),
@@ -239,8 +245,9 @@ async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
     }
 }
 
-/// Reads a large collection that is not in memory. A read that will not wait for it is notified at once, and
-/// the collection is loaded for later reads if it fits.
+/// Reads a large collection that is not in memory. If the read has asked not to wait for a slow load
+/// ([`Projection::WholeIfReady`]), the coordinator is told at once that the collection is large. The
+/// collection is then loaded for later reads, if it fits in the row cache.
 async fn read_large(worker: Rc<Worker>, DiskRead { ticket, key }: DiskRead) {
     let store = Arc::clone(&worker.node().store);
     if key.key().projection == Projection::WholeIfReady {
@@ -277,7 +284,7 @@ pub fn reason(error: &StorageError) -> Reason {
     }
 }
 
-/// Returns the value of `result`, or logs its error.
+/// Returns the value of `result`, or logs its error and returns `None`.
 fn ok_or_log<T>(result: Result<T, StorageError>, operation: &'static str) -> Option<T> {
     result.inspect_err(|error| maintenance::log_error(error, operation)).ok()
 }

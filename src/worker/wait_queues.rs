@@ -1,9 +1,13 @@
-//! Wait queues for blocking commands such as `BLPOP`. A key's primary keeps the FIFO queue of its waiters.
+//! Wait queues for blocking commands such as `BLPOP`. A key's primary keeps the FIFO queue of the *waiters*:
+//! the clients that are blocked on that key.
 //!
-//! A woken waiter keeps its queue position while it retries its command. The next waiter is woken when the
-//! key changes (for example, by the first waiter's pop) or when the first leaves the queue, but not by both
-//! events, because two concurrent retries could overtake each other. A waiter that loses the race to another
-//! client returns to its old position.
+//! A waiter is either a *consumer*, which removes what it finds (such as `BLPOP`), or a stream reader, which
+//! does not. All stream readers are woken together, but consumers are woken one at a time.
+//!
+//! A woken consumer keeps its queue position while it retries its command. The next consumer is woken when
+//! the key changes (for example, by the first consumer's pop) or when the first consumer leaves the queue. If
+//! both happen, only one more consumer is woken, because two consumers that retry concurrently could be
+//! served out of order. If another client takes the data first, the consumer returns to its old position.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -53,8 +57,8 @@ struct BlockedClient {
 #[derive(Default)]
 struct WaitQueue {
     waiters: BTreeMap<QueuePosition, BlockedClient>,
-    /// The consuming waiter that was woken last and is still queued, and the digest of the record for which
-    /// it was woken.
+    /// The position of the consumer that was woken last, if it is still queued, and the digest of the record
+    /// for which it was woken. The digest is `None` if the record was not in memory.
     woken_consumer: Option<(QueuePosition, Option<u64>)>,
 }
 
@@ -62,22 +66,26 @@ struct WaitQueue {
 #[derive(Default)]
 pub struct WaitQueues {
     keys: Mutex<HashMap<u64, WaitQueue>>,
+    /// The number of waiters in all queues.
     count: AtomicUsize,
+    /// The sequence number for the next waiter's [`QueuePosition`].
     next: AtomicU64,
     /// Remote waiters (clients of other nodes), by ID. Dropping the sender removes the waiter from its queue.
     remote_waiters: Mutex<HashMap<u64, oneshot::Sender<()>>>,
 }
 
-/// The keys of a pending commit that have waiters.
+/// The keys that have waiters and that a pending commit writes.
 pub struct TouchedKeys {
     hashes: BTreeSet<u64>,
-    /// The next waiter sequence number. Waiters from this number on may have checked their key before the
-    /// commit.
+    /// The sequence number that the next waiter would have received when `hashes` was computed. A waiter with
+    /// this number or a higher one joined later, so `hashes` may lack its key. It may still have checked that
+    /// key before the commit, and must not miss the commit.
     next: u64,
 }
 
 impl WaitQueues {
-    /// Joins the queue of `key` to wait for `condition`, behind all waiters with an earlier `since`.
+    /// Joins the queue of `key` to wait for `condition`, behind all waiters that began to wait before the
+    /// time `since`.
     pub fn join<'a>(
         &'a self,
         store: &'a Store,
@@ -93,8 +101,9 @@ impl WaitQueues {
         let mut keys = self.keys.lock();
         let queue = keys.entry(hash).or_default();
         queue.waiters.insert(position, blocked);
-        // The data may have arrived since the client checked. Do not wake for an uncached record: it may
-        // never be cached, and the waiter would retry forever.
+        // The data may have arrived since the client checked. If the record is not in memory, do not wake the
+        // waiter: the record may never be cached, so the waiter would be woken each time it rejoined, and
+        // would retry forever.
         if store
             .try_read(key)
             .is_ok_and(|record| record.is_some_and(|record| condition.is_met_by(&record, now)))
@@ -146,8 +155,8 @@ impl WaitQueues {
 }
 
 impl WaitQueue {
-    /// Wakes all matching non-consuming readers, or the first consuming waiter. Does nothing if a consumer
-    /// was already woken for the same record.
+    /// Wakes the waiters whose condition is met, in queue order, and stops after the first consumer. Does
+    /// nothing if a consumer was already woken for the same state of the record.
     fn wake(&mut self, store: &Store, now: UnixMillis) {
         let Some(first) = self.waiters.values().next() else { return };
         // If the record is not in memory, the waiters must check for themselves.

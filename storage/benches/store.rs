@@ -1,6 +1,8 @@
 //! Benchmarks of the store: commits, row cache reads, memtable and block cache reads, and scans.
 //!
-//! `cargo bench -p gyre-storage --features rocksdb --bench store -- [seconds] [threads]`
+//! `cargo bench -p gyre-storage --features rocksdb --bench store -- [seconds] [threads] [hot | commit]`
+//!
+//! With `hot`, only reads of cached keys are measured. With `commit`, only commits are measured.
 #![allow(clippy::indexing_slicing, reason = "a benchmark may panic")]
 
 use std::time::{Duration, Instant};
@@ -92,6 +94,8 @@ fn main() {
     measure("read, engine, all in the memtable", || memtable_reads(&store, duration / 2, 200_000));
 }
 
+/// Runs `work`, which returns the number of operations that it performed, and prints the throughput and the
+/// time per operation.
 fn measure(label: &str, work: impl FnOnce() -> u64) {
     let (started, cpu) = (Instant::now(), cpu_nanos());
     let operations = work().max(1);
@@ -141,7 +145,8 @@ fn commits(store: &Store, thread: u64, duration: Duration, batch_rows: u64) -> u
     let mut random = Random(0x9e37_79b9 + thread);
     let mut batch = store.batch();
     let (started, mut rows) = (Instant::now(), 0);
-    // Versions increase across the runs within this process. Each thread acts as a coordinator.
+    // Timestamps start at the current time, so that each measurement writes newer versions than the previous
+    // one. Each thread uses its own node ID, as if it were a separate coordinator.
     let start = std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| nanos(since) / 1_000_000) << 16;
     while started.elapsed() < duration {
         for _ in 0..batch_rows {
@@ -189,7 +194,7 @@ fn try_reads(store: &Store, duration: Duration) -> u64 {
         let found = store.try_read(KeyRef::new(0, &random.key())).expect("a read");
         missed += u64::from(found.is_none());
     });
-    println!("  of {operations} reads {missed} would touch the disk");
+    println!("  {missed} of {operations} reads would need disk I/O");
     operations
 }
 
@@ -246,7 +251,8 @@ fn scan_all(store: &Store, keys_max: usize, pages_max: usize) -> u64 {
     keys
 }
 
-/// User and system CPU time of this process, from /proc (in ticks of 10 ms).
+/// User and system CPU time of this process, in nanoseconds. It is read from `/proc`, which has a resolution
+/// of 10 ms.
 fn cpu_nanos() -> u64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();

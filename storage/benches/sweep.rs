@@ -1,5 +1,5 @@
-//! Benchmark of the expiry sweeper: its cost by the number of expired keys, with and without unexpired ones,
-//! and the space that it reclaims.
+//! Benchmark of the expiry sweeper. It measures how long a sweep takes for different numbers of expired keys,
+//! with and without additional keys that have not expired yet, and how much disk space the sweep reclaims.
 //!
 //! `cargo bench -p gyre-storage --features rocksdb --bench sweep`
 
@@ -9,10 +9,12 @@ use gyre_storage::{
     Body, Cell, FsyncPolicy, Hlc, KeyRef, Row, Store, StoreOptions, SweepPass, UnixMillis, Version,
 };
 
-/// Entries per step, as in the server.
+/// Number of expiry index entries that one call of `Store::sweep` processes. The server uses the same number.
 const STEP_ENTRIES: usize = 64;
 const VALUE_BYTES: usize = 256;
+/// The expiry time of the keys that are swept. The sweep runs with this as the current time.
 const SOON: UnixMillis = UnixMillis(1_000);
+/// The expiry time of the keys that are not swept.
 const LATE: UnixMillis = UnixMillis(1_000_000);
 
 fn main() {
@@ -30,6 +32,7 @@ fn main() {
     }
 }
 
+/// Measures a sweep of `due` expired keys, in a store that also has `later` keys that expire later.
 fn run_case(due: u64, later: u64) {
     let dir = tempfile::tempdir().expect("a directory");
     let options = StoreOptions { fsync: FsyncPolicy::EverySecond, ..StoreOptions::new(dir.path()) };

@@ -3,8 +3,9 @@
 //!
 //! `cargo bench -p gyre-storage --features rocksdb --bench tree -- [seconds] [all | size | commits]`
 //!
-//! A million keys spread over the ring model a small node (61 keys per slot). A million keys in 16 of the
-//! 16,384 slots are a sample of a node with a billion keys.
+//! Two data sets of a million keys each are used. In the first, the keys are spread over the whole ring, as
+//! on a small node (61 keys per slot). In the second, they are in only 16 of the 16,384 slots, which makes
+//! those slots as full as on a node with a billion keys.
 #![allow(clippy::indexing_slicing, reason = "a benchmark may panic")]
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,8 +19,11 @@ use gyre_storage::{
 const KEYS: u64 = 1_000_000;
 const VALUE_BYTES: usize = 64;
 const BATCH: usize = 16;
+/// Each slot is divided into 16 *segments*. A commit marks the segments that it changes as *dirty*, and those
+/// must be hashed again.
 const SEGMENTS: u64 = SLOTS as u64 * 16;
-/// Segments hashed per second if every segment becomes dirty once per `repair-interval`.
+/// The number of segments that must be hashed per second if every segment becomes dirty once per
+/// `repair-interval` (600 seconds).
 const SEGMENTS_PER_SECOND: u64 = SEGMENTS / 600;
 
 struct Random(u64);
@@ -41,7 +45,7 @@ fn spread_key(number: u64) -> Vec<u8> {
     format!("key:{number:012}").into_bytes()
 }
 
-/// Keys of the same length as `spread`'s, confined to 16 slots by hash tags.
+/// A key of the same length as those of `spread_key`. Hash tags confine these keys to 16 slots.
 fn clustered_key(number: u64) -> Vec<u8> {
     format!("{{{:02}}}:{:011}", number % 16, number / 16).into_bytes()
 }
@@ -98,13 +102,14 @@ fn measure_tree(name: &str, key: fn(u64) -> Vec<u8>) {
     let user_bytes = KEYS * (key(0).len() + VALUE_BYTES) as u64;
     let share = |whole: u64| 100.0 * tree.bytes as f64 / whole as f64;
     println!(
-        "  {} leaves, {} bytes: {:.3} % of {user_bytes} bytes of keys and values, {:.3} % of {rows} in files",
+        "  {} leaves, {} bytes: {:.3} % of {user_bytes} bytes of keys and values, {:.3} % of {rows} bytes in files",
         tree.leaves,
         tree.bytes,
         share(user_bytes),
         share(rows)
     );
-    // This makes every non-empty slot stale and changes nothing else.
+    // This flush version is too old to delete any row. Its only effect is that every non-empty slot must be
+    // hashed again.
     store.set_flush_versions(&[Version { hlc: Hlc(1), node: 0 }]).expect("a flush version");
     let before = store.tree_stats();
     timed("full rebuild, rows compacted", || store.refresh_tree(usize::MAX)).expect("hashing");
@@ -141,8 +146,8 @@ fn segments_of(slot: Slot) -> impl Iterator<Item = PrefixRange> {
     })
 }
 
-/// Overwrites random keys at full speed on one thread, while another hashes at three rates: not at all, as
-/// fast as required, and as fast as possible.
+/// Overwrites random keys at full speed on one thread, while another thread hashes dirty segments. Compares
+/// three rates of hashing: none, [`SEGMENTS_PER_SECOND`], and as fast as possible.
 fn commits_during_hashing(duration: Duration) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = open(dir.path());
@@ -160,7 +165,7 @@ fn commits_during_hashing(duration: Duration) {
             hlc += 1;
             let after = store.tree_stats();
             println!(
-                "round {round}, commits of {BATCH} rows, hashing {name:24} {:>8.1} k rows/s, {:>7} marks, {:>9} keys hashed",
+                "round {round}, commits of {BATCH} rows, hashing {name:24} {:>8.1} k rows/s, {:>7} dirty marks, {:>9} keys hashed",
                 rows as f64 / duration.as_secs_f64() / 1e3,
                 after.marks_written - before.marks_written,
                 after.keys_hashed - before.keys_hashed

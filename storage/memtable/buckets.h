@@ -1,19 +1,21 @@
 // The data structure of the row memtable: an array of buckets, each a sorted list, indexed by ring position.
 //
 // RocksDB's default memtable is a skip list. Inserting a random key compares about twenty entries, and half
-// of the comparisons miss the CPU cache, which made it the most expensive part of a write. Row keys begin
-// with 32 uniformly distributed bits, a slot and a hash (storage/src/encode.rs). Here the leading bits select
-// a bucket, which holds one or two entries. Lookups are as fast as in a hash table, but buckets are in key
-// order, so flushes and scans iterate from one bucket to the next.
+// of the comparisons miss the CPU cache, which made that insertion the most expensive part of a write. Row
+// keys begin with 32 uniformly distributed bits of ring position, which consist of the key's slot and a hash
+// (storage/src/encode.rs). In this memtable, the leading bits select a bucket, which typically holds one or
+// two entries. Lookups are as fast as in a hash table, but buckets are in key order, so flushes and scans
+// iterate from one bucket to the next.
 //
 // If many keys share their leading bits (one hot slot, or the rows of one key), a list would grow long. A
-// list that is found to exceed kListMax entries is converted to a skip list (Pugh, "Skip Lists: A
-// Probabilistic Alternative to Balanced Trees", 1990), whose head links are its "tower". So an insert costs
-// O(log n) at worst.
+// list that is found to exceed `kListMax` entries is converted to a skip list (Pugh, "Skip Lists: A
+// Probabilistic Alternative to Balanced Trees", 1990), so an insert costs O(log n) at worst. The head links
+// of such a skip list, one for each level, are called its "tower".
 //
-// RocksDB guarantees a single writer (allow_concurrent_memtable_write=false); inserts are too short to
-// benefit from concurrency. Readers take no locks: entries are never removed, an entry is fully written
-// before it is linked, and it is linked on the lowest level first.
+// RocksDB guarantees that there is only one writer at a time (`allow_concurrent_memtable_write=false`).
+// Concurrent writers would gain nothing, because an insert takes so little time. Readers need no locks,
+// because entries are never removed, an entry is fully written before it is linked, and it is linked on the
+// lowest level first.
 
 #pragma once
 
@@ -34,23 +36,25 @@ using rocksdb::Slice;
 
 // A list with more entries is converted to a skip list.
 constexpr int kListMax = 16;
-// An insert at the front of a list does not learn the list's length. So entries with at least this many
-// levels (one in kBranching^2) check the length explicitly.
+// An insert normally detects a long list while walking it, but an insert at the front walks no entries. So
+// the list's length is also counted whenever the new entry has at least this many skip list levels, which is
+// true of one in `kBranching`^2 entries.
 constexpr int kLengthCheckLevels = 3;
-// Levels of a tower: enough for kBranching^12 entries.
+// The number of levels of a skip list, which is enough for `kBranching`^12 entries.
 constexpr int kLevels = 12;
 // One in this many entries of a level is also linked on the next level.
 constexpr uint32_t kBranching = 4;
 // Number of leading key bits available for selecting a bucket.
 constexpr int kPositionBits = 32;
-// Sequence number and type, which follow the key of a row.
+// Size of the trailer (a sequence number and an entry type) that RocksDB appends to each row key. In
+// RocksDB's terms, the row key is the "user key", and with the trailer it is an "internal key".
 constexpr size_t kTrailerBytes = 8;
 
 struct Node;
 using Link = std::atomic<Node*>;
 
-// An entry: its lowest link, then its key and value in RocksDB's layout. The links of higher levels precede
-// it in memory.
+// An entry of a list. In memory, its link on the lowest level (`next`) is followed by its key and value in
+// RocksDB's layout, and is preceded by its links on the higher levels.
 struct Node {
   Link next;
 
@@ -58,7 +62,7 @@ struct Node {
   const char* Key() const { return reinterpret_cast<const char*>(this + 1); }
   static Node* Of(const char* key) { return reinterpret_cast<Node*>(const_cast<char*>(key)) - 1; }
 
-  // Until it is linked, `next` holds the number of its levels.
+  // Until the entry is linked into a list, `next` holds the entry's number of levels instead of a pointer.
   void StashLevels(int levels) {
     next.store(reinterpret_cast<Node*>(static_cast<uintptr_t>(levels)), std::memory_order_relaxed);
   }
@@ -93,7 +97,7 @@ class Buckets {
  public:
   using KeyComparator = rocksdb::MemTableRep::KeyComparator;
 
-  // `count` is a power of two, at least 2.
+  // `count` is the number of buckets. It must be a power of two, and at least 2.
   Buckets(const KeyComparator& compare, rocksdb::Allocator* allocator, size_t count)
       : compare_(compare),
         allocator_(allocator),
@@ -122,7 +126,7 @@ class Buckets {
     return const_cast<char*>(node->Key());
   }
 
-  // Inserts an entry that was returned by `Allocate`. Not thread-safe with other inserts.
+  // Inserts an entry that was returned by `Allocate`. Must not run concurrently with another insert.
   void Insert(const char* entry) {
     Node* const node = Node::Of(entry);
     const Slice key = KeyOf(node);
@@ -152,7 +156,8 @@ class Buckets {
     }
   }
 
-  // The bucket of an internal key (user key and trailer). A key shorter than a position is padded with zeros.
+  // The bucket of an internal key (user key and trailer). A user key shorter than `kPositionBits` is padded
+  // with zeros.
   size_t BucketOf(const Slice& internal_key) const {
     const size_t bytes = std::min(internal_key.size() - kTrailerBytes, size_t{kPositionBits / 8});
     uint64_t position = 0;
@@ -199,7 +204,7 @@ class Buckets {
     return at;
   }
 
-  // Moves `bucket` to the next one with entries, if there is one.
+  // Sets `*bucket` to the next non-empty bucket. Returns false if there is none.
   bool NextOccupied(size_t* bucket) const {
     const size_t from = *bucket + 1;
     uint64_t mask = ~uint64_t{0} << (from % 64);
@@ -213,7 +218,7 @@ class Buckets {
     return false;
   }
 
-  // Moves `bucket` to the last one with entries before it, if there is one.
+  // Sets `*bucket` to the previous non-empty bucket. Returns false if there is none.
   bool PreviousOccupied(size_t* bucket) const {
     uint64_t mask = (uint64_t{1} << (*bucket % 64)) - 1;
     for (size_t word = *bucket / 64 + 1; word-- > 0; mask = ~uint64_t{0}) {
@@ -254,15 +259,16 @@ class Buckets {
     if (node == nullptr || key == nullptr) {
       return node != nullptr;
     }
-    // Keys are ordered bytewise, and RocksDB's comparator costs three function calls. Use it only if the user
-    // keys are equal, or if the length prefix has more than one byte.
+    // Keys are ordered bytewise, so they can be compared directly. RocksDB's comparator costs three function
+    // calls, and is used only if the user keys are equal, or if the varint that holds the key's length has
+    // more than one byte.
     const auto bytes = static_cast<uint8_t>(*node->Key());
     const Slice other(key->data(), key->size() - kTrailerBytes);
     const int order = bytes < 0x80 ? Slice(node->Key() + 1, bytes - kTrailerBytes).compare(other) : 0;
     return (order != 0 ? order : compare_(node->Key(), *key)) < 0;
   }
 
-  // The last entry on `level` that sorts before `key`, from `before` on.
+  // Walks along `level`, starting at `before`, and returns the last entry that sorts before `key`.
   Node* WalkLevel(Tower* tower, Node* before, int level, const Slice* key) const {
     while (true) {
       Node* const next = After(tower, before, level).load(std::memory_order_acquire);
@@ -290,11 +296,14 @@ class Buckets {
 
   const KeyComparator& compare_;
   rocksdb::Allocator* const allocator_;
+  // Shifting a ring position right by this many bits gives its bucket.
   const int shift_;
   const size_t count_;
   const std::unique_ptr<Link[]> buckets_;
+  // The length of `occupied_`.
   const size_t words_;
-  // One bit per non-empty bucket, so that iteration skips empty buckets quickly.
+  // One bit per bucket, which is set if the bucket has entries, so that iteration skips empty buckets
+  // quickly.
   const std::unique_ptr<std::atomic<uint64_t>[]> occupied_;
 };
 

@@ -1,4 +1,5 @@
-// Adapts the row memtable (buckets.h) to RocksDB's MemTableRep interface. See README.md for its purpose.
+// Adapts the row memtable (buckets.h) to RocksDB's `MemTableRep` interface. README.md explains why Gyre has
+// its own memtable.
 //
 // Linking this file registers the memtable as "GyreRows", for option strings such as
 // "memtable_factory={id=GyreRows;buckets=8192}".

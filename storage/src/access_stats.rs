@@ -1,8 +1,10 @@
 //! Access recency and frequency of keys, for LRU and LFU eviction.
 //!
-//! Redis stores these with each key. Gyre's keys are on disk, and a read must not write there. So it uses a
-//! set-associative table in memory, indexed by key hash, which evicts the least recently read keys. The table
-//! is approximate: one of two concurrent updates may be lost.
+//! Redis stores these statistics with each key. Gyre's keys are on disk, and a read must not cause a disk
+//! write. So Gyre keeps the statistics in memory, in a table that is organized like a set-associative CPU
+//! cache. A key's hash selects a *bucket*, and the key can occupy any of that bucket's entries (*ways*). A
+//! full bucket drops the entry of its least recently read key. The table is approximate: one of two
+//! concurrent updates may be lost.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -12,17 +14,18 @@ use parking_lot::Mutex;
 use crate::key::Slot;
 use crate::version::UnixMillis;
 
-/// Associativity: a key can occupy any of the ways of its bucket, which together fill one CPU cache line.
+/// The number of ways in a bucket. Together they fill one CPU cache line.
 const WAYS: usize = 8;
 /// A key's read count halves after this long without a read.
 const HALF_LIFE_SECONDS: u32 = 600;
 /// Maximum number of pending access reports. Further ones are dropped until the queue is drained.
 const REPORTS_MAX: usize = 1 << 16;
 
-/// A report that a key was just read.
+/// A report that a key was just read. It is sent to the key's other replicas, so that their statistics
+/// include reads that this node served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AccessReport {
-    /// As [`KeyRef::hash64`](crate::KeyRef::hash64).
+    /// The key's hash, from [`KeyRef::hash64`](crate::KeyRef::hash64).
     pub hash: u64,
     /// The key's recent read count.
     pub reads: u16,
@@ -33,7 +36,7 @@ pub struct AccessReport {
 #[derive(Debug, Default)]
 pub struct AccessStats {
     buckets: OnceLock<Box<[Bucket]>>,
-    /// The current time in seconds since the Unix epoch; 0 while tracking is off.
+    /// The current time in seconds since the Unix epoch; 0 while recording is disabled.
     second: AtomicU32,
     reports: Mutex<Vec<(Slot, AccessReport)>>,
 }
@@ -45,15 +48,16 @@ struct Bucket([AtomicU64; WAYS]);
 /// The content of one way of a bucket. An empty way has `second` 0.
 #[derive(Clone, Copy, Debug, Default)]
 struct AccessEntry {
+    /// The time of the key's last read, in seconds since the Unix epoch.
     second: u32,
     reads: u16,
-    /// Distinguishes the keys of a bucket.
+    /// The low 16 bits of the key's hash, which distinguish the keys of a bucket.
     tag: [u8; 2],
 }
 
 impl AccessStats {
     /// Enables recording. Reads are recorded with the time `now` until the next call. The first call
-    /// allocates a table of `bytes`, at eight bytes per key.
+    /// allocates the table with a size of `bytes`. Each key takes eight bytes.
     pub fn enable(&self, now: UnixMillis, bytes: usize) {
         let buckets = (bytes / size_of::<Bucket>()).max(1);
         self.buckets.get_or_init(|| std::iter::repeat_with(Bucket::default).take(buckets).collect());
@@ -80,8 +84,8 @@ impl AccessStats {
         }
     }
 
-    /// Drains the reports for other replicas. A locally read key is reported once per second, and whenever
-    /// its count doubles.
+    /// Removes and returns the pending reports, which are to be sent to the other replicas. A key is reported
+    /// on its first local read in each second, and whenever its read count reaches a power of two.
     pub fn take_reports(&self) -> Vec<(Slot, AccessReport)> {
         std::mem::take(&mut self.reports.lock())
     }
@@ -91,8 +95,8 @@ impl AccessStats {
         self.update(hash, |own| own.max(reads));
     }
 
-    /// The end of the second in which the key was last read, and its recent read count. For an unknown key,
-    /// second 0 and a count of 0.
+    /// Returns the end of the second in which the key was last read, and the key's recent read count. An
+    /// unknown key is treated as last read in second 0, with a count of 0.
     pub(crate) fn get(&self, hash: u64) -> (UnixMillis, u16) {
         let entry = self.find(hash).map(|(_, entry)| entry).unwrap_or_default();
         (
@@ -101,7 +105,8 @@ impl AccessStats {
         )
     }
 
-    /// Returns the key's entry before and after the update.
+    /// Sets the key's last read to the current time, and applies `update_reads` to its read count. Returns
+    /// the key's entry before and after the update.
     fn update(&self, hash: u64, update_reads: impl FnOnce(u16) -> u16) -> Option<(AccessEntry, AccessEntry)> {
         let (second, (way, before)) = (self.second.load(Ordering::Relaxed), self.find(hash)?);
         let after = AccessEntry { second, reads: update_reads(before.reads_at(second)), ..before };
@@ -109,7 +114,8 @@ impl AccessStats {
         Some((before, after))
     }
 
-    /// The way that holds the key, or the way that it would evict.
+    /// Returns the way that holds the key, and its entry. If the key is not in the table, returns the way to
+    /// overwrite, and an empty entry for the key.
     fn find(&self, hash: u64) -> Option<(&AtomicU64, AccessEntry)> {
         let buckets = self.buckets.get()?;
         let Bucket(ways) = buckets.get(usize::try_from((hash >> u16::BITS) % buckets.len() as u64).ok()?)?;
@@ -132,6 +138,7 @@ impl AccessEntry {
         u64::from(self.second) << 32 | u64::from(self.reads) << 16 | u64::from(u16::from_le_bytes(self.tag))
     }
 
+    /// The read count at the time `second`, halved for every [`HALF_LIFE_SECONDS`] since the last read.
     fn reads_at(self, second: u32) -> u16 {
         self.reads.checked_shr(second.saturating_sub(self.second) / HALF_LIFE_SECONDS).unwrap_or(0)
     }

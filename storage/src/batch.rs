@@ -3,13 +3,15 @@
 //!
 //! ```text
 //! sequence u64 (zero; RocksDB fills it in) | count u32 LE
-//! count × { 1 | varint | key | varint | value                    a put in the row family
-//!           5 | family varint | varint | key | varint | value    a put in another family
-//!           0 | varint | key                                       a deletion in the row family
-//!           4 | family varint | varint | key }                     a deletion in another family
+//! count × { 1 | length | key | length | value             a put in the column family of rows
+//!           5 | family | length | key | length | value    a put in another column family
+//!           0 | length | key                              a deletion in the column family of rows
+//!           4 | family | length | key }                   a deletion in another column family
 //! ```
-//! This is the representation of `rocksdb::WriteBatch` (db/write_batch.cc), so RocksDB accepts it without
-//! conversion.
+//! Each `length` and `family` is a varint. This is the representation of `rocksdb::WriteBatch`
+//! (db/write_batch.cc), so RocksDB accepts it without conversion.
+//!
+//! A row that was added with [`Batch::push`] and is not committed yet is called *staged*.
 
 mod operations;
 
@@ -37,10 +39,12 @@ const TAG_PUT_FAMILY: u8 = 5;
 const TAG_DELETE: u8 = 0;
 const TAG_DELETE_FAMILY: u8 = 4;
 
-/// The offsets of a staged row within the batch's buffers.
+/// The offsets of a staged row within the batch's buffers, and the state that the row cache needs to commit
+/// it.
 #[derive(Clone, Copy, Debug)]
 struct RowOffsets {
     hash: u64,
+    /// Whether the row cache's Bloom filter already contained the key before this commit.
     may_exist: bool,
     ticket: WriteTicket,
     /// Whether the offsets refer to `patches` instead of `data`.
@@ -60,6 +64,7 @@ pub(crate) struct StagedHint {
     /// Hash of the hinted key.
     pub(crate) hash: u64,
     pub(crate) key_len: usize,
+    /// The timestamp of the write that the node `target` missed.
     pub(crate) missed: Hlc,
 }
 
@@ -80,19 +85,23 @@ pub(crate) struct StagedRow<'a> {
 #[derive(Debug)]
 pub struct Batch {
     data: Vec<u8>,
-    /// Long strings, which are stored in parts next to their rows.
+    /// The strings longer than [`PART_BYTES`]. Each is split into *parts*, which are stored as separate
+    /// entries next to its row.
     long_strings: Vec<LongString>,
     staged: Vec<RowOffsets>,
-    /// Encoded element patches, for the row cache. The engine receives one row per element instead.
+    /// The encoded [patches](crate::elements::Patch), each of which holds all element writes of one command.
+    /// Only the row cache receives them in this form. The engine receives one row per element instead.
     patches: Vec<u8>,
-    /// The position prefixes of deleted rows.
+    /// The position prefix (the top 32 bits of the key's ring position) of each deleted row.
     deleted: Vec<u32>,
     hints: Vec<StagedHint>,
-    /// Number of hints dropped for lack of capacity.
+    /// Number of hints that were dropped because the limit on stored hints was reached.
     hints_dropped: u64,
     /// Slots marked for repair.
     repair_marks: Vec<Slot>,
+    /// The number of operations in `data`.
     count: u32,
+    /// The highest timestamp of any staged row.
     newest: Hlc,
     actor: Option<u64>,
     /// Buffer for building cache entries, so that a commit allocates only the entries themselves.
@@ -124,14 +133,16 @@ impl Batch {
         self.staged.iter().map(|staged| staged.hash)
     }
 
-    /// Adds `row`. Also adds an expiry index entry if the row or one of its siblings has an expiry and has
-    /// not been swept. If the previous row is an older string of the same key, that row is removed.
+    /// Adds `row`. Also adds an expiry index entry if the row holds a value or sibling that the expiry
+    /// sweeper will have to remove. If both `row` and the previous row of the batch are register rows of the
+    /// same key, and the previous one is older, it may be removed from the batch.
     pub fn push(&mut self, row: &Row<'_>) {
         self.stage(row);
         self.push_string(row, |string| Arc::new(string.to_vec()));
     }
 
-    /// Like [`Batch::push`], but shares the row's value through `string`, so that a long value is not copied.
+    /// Like [`Batch::push`], but avoids copying a long value. `string` must hold the same bytes as the row's
+    /// value, and the batch keeps that reference instead of a copy.
     pub fn push_shared(&mut self, row: &Row<'_>, string: SharedString) {
         self.stage(row);
         self.push_string(row, |_| string);
@@ -147,8 +158,9 @@ impl Batch {
         }
     }
 
-    /// Write coalescing: removes the last row if `row` is a newer string of the same key. No reader could
-    /// observe the older row, and a hot key then costs one row per event-loop iteration.
+    /// Write coalescing: removes the batch's last row if both it and `row` are register rows of the same key,
+    /// and `row` is newer. No reader could observe the older row, because both would be committed atomically.
+    /// A hot key then costs only one row per event-loop iteration.
     fn drop_superseded(&mut self, row: &Row<'_>, hash: u64) {
         let Some(last) = self.staged.last().filter(|last| last.hash == hash && row.cell == Cell::Register)
         else {
@@ -204,13 +216,14 @@ impl Batch {
         put_entry(&mut self.data, row)
     }
 
-    /// The buffer that holds staged rows of this kind.
+    /// The buffer that holds the staged patches if `is_patch`, and the other staged rows otherwise.
     fn buffer_for(&self, is_patch: bool) -> &[u8] {
         if is_patch { &self.patches } else { &self.data }
     }
 
-    /// Overwrites the row of the same version with `swept`, and adds an expiry index entry if a later sweep
-    /// is needed. [`Batch::staged`] does not return the row, because the cache is updated separately.
+    /// Overwrites a row with `swept`, which has the same version but no longer holds the expired values. Adds
+    /// an expiry index entry if a later sweep is needed. [`Batch::staged`] does not return the row, because
+    /// the expiry sweeper updates the cache itself.
     pub(crate) fn put_swept(&mut self, swept: &Row<'_>) {
         self.data.push(TAG_PUT);
         put_varint(&mut self.data, row_key_bytes(swept));
@@ -257,14 +270,15 @@ impl Batch {
         self.staged.len()
     }
 
-    /// Approximate number of bytes that a commit writes to the log.
+    /// Approximate number of bytes that a commit of this batch writes to the write-ahead log.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.data.len() + self.long_strings.iter().map(|long| long.bytes().len()).sum::<usize>()
     }
 
-    /// One encoded batch per part of a long string. These are written before this batch, so a reader that
-    /// sees a row sees all its parts, and no single write blocks other writers for long.
+    /// One encoded batch per part of a long string. The parts are written before this batch, so that a reader
+    /// that sees a row also sees all its parts. They are written one at a time, so that no single write
+    /// blocks other writers for long.
     pub(crate) fn parts(&self) -> impl Iterator<Item = Vec<u8>> {
         self.long_strings.iter().flat_map(LongString::parts)
     }
@@ -358,7 +372,7 @@ impl Batch {
         &self.hints
     }
 
-    /// Number of hints dropped for lack of capacity.
+    /// Number of hints that were dropped because the limit on stored hints was reached.
     pub(crate) fn hints_dropped(&self) -> u64 {
         self.hints_dropped
     }
@@ -368,7 +382,7 @@ impl Batch {
         &self.repair_marks
     }
 
-    /// The highest timestamp of any pushed row.
+    /// The highest timestamp of any staged row.
     pub(crate) fn newest(&self) -> Hlc {
         self.newest
     }
@@ -381,7 +395,7 @@ impl Batch {
         &self.data
     }
 
-    /// Registers each row in `cache` as in flight.
+    /// Tells `cache` that the commit of each row has begun (see [`RowCache::begin`]).
     pub(crate) fn begin_in_cache(&mut self, cache: &RowCache) {
         for staged in &mut self.staged {
             staged.may_exist = cache.may_contain(staged.hash);
@@ -396,7 +410,7 @@ impl Batch {
         self.staged.iter().for_each(|staged| cache.abandon(staged.hash));
     }
 
-    /// Returns the scratch buffer and the encoded rows, in groups of `chunk_size`.
+    /// Returns the scratch buffer, and an iterator that yields the staged rows in chunks of `chunk_size`.
     pub(crate) fn staged(
         &mut self,
         chunk_size: usize,

@@ -2,35 +2,43 @@
 //! read.
 //!
 //! Keys hash to *stripes* (one lock and one table each) and to *groups* within a stripe. A group counts the
-//! rows whose commit has begun and those whose commit has finished. A row that has begun but not finished is
-//! *in flight*. The group's high-water mark (*mark*) is the highest version of a finished row.
+//! rows whose commit has begun (`started`) and those whose commit has finished (`finished`). A row that has
+//! begun but not finished is *in flight*. The group's high-water mark (*mark*) is the highest version of a
+//! finished row. The *engine* is the storage engine behind the cache, normally RocksDB.
 //!
-//! - **Write.** A commit registers its rows ([`RowCache::begin`]), writes them to the engine, then finishes
-//!   each ([`RowCache::finish`]): it raises the mark and, under the stripe lock, merges the row into the
-//!   key's entry, if any. A register row creates an entry only if it is above the mark and no other row of
-//!   the group is in flight: it is then provably the key's newest row, and it supersedes all per-actor cells.
+//! - **Write.** A commit registers its rows ([`RowCache::begin`]), writes them to the engine, and then
+//!   finishes each row ([`RowCache::finish`]). Finishing raises the mark and, under the stripe lock, merges
+//!   the row into the key's entry, if there is one. If there is none, a register row creates one, but only if
+//!   the row is above the mark and no other row of the group is in flight. The row is then provably the key's
+//!   newest, and it supersedes all counter and sibling cells.
 //! - **Miss.** A reader takes a [`MissTicket`], reads the engine, and fills the cache only if no row of the
-//!   group was in flight when it took the ticket and none has begun since. Its record then equals the
-//!   engine's.
+//!   group was in flight when it took the ticket and none has begun since. The record that it has read is
+//!   then still the engine's current record.
 //! - **Delete.** [`crate::Store::delete_fallback_rows`] deletes rows from the engine. The group counts the
-//!   deletion as one row in flight, but it begins only while no row of the group is in flight
-//!   ([`RowCache::begin_exclusive`]), so every row it deletes has finished. It ends by removing the entry
-//!   ([`RowCache::remove`]). A reader that may have read the deleted rows took its ticket before the deletion
-//!   ended, so its fill is rejected. A row that finishes in between is merged into the old entry and removed
-//!   with it. If a deleted row is delivered again, it is not above the mark, so it creates no entry.
+//!   deletion as one row in flight. The deletion begins only while no row of the group is in flight
+//!   ([`RowCache::begin_exclusive`]), so every row that it deletes has finished. It ends by removing the
+//!   entry ([`RowCache::remove`]). A reader that may have read the deleted rows took its ticket before the
+//!   deletion ended, so it is not allowed to fill the cache. A row that finishes during the deletion is
+//!   merged into the old entry and removed with it. If a peer sends a deleted row again, the row is not above
+//!   the mark, so it creates no entry.
 //! - **Expiry sweep.** [`crate::Store::sweep`] replaces an expired row with a tombstone of the same version.
-//!   It follows the delete protocol, but sweeps the entry instead of removing it. Readers see an expired key
-//!   before and after. After a redelivery, the row may be swept in the entry but not in the engine, or the
-//!   reverse, until the next sweep; readers cannot observe this.
-//! - **Absent keys.** A Bloom filter ([`key_filter`]) tracks which keys the engine may have. A row adds its
-//!   key when it begins, before it is written, so a key that is not in the filter has no visible row, and a
-//!   lookup returns [`Lookup::Absent`] at once. A key's first row, of any cell, is its whole record. It
-//!   creates an entry if no other row of the group was in flight when it began and none has begun since.
+//!   It follows the same steps as a deletion, but puts the tombstone into the entry instead of removing the
+//!   entry. If a peer sends the expired row again, the entry may hold the tombstone while the engine holds
+//!   the expired row, or the reverse, until the next sweep. Readers cannot observe any of this, because the
+//!   key is expired in either form.
+//! - **Absent keys.** A Bloom filter ([`key_filter`]) tracks which keys the engine may have. A row's key is
+//!   added when its commit begins, before the row is written. So a key that is not in the filter has no
+//!   visible row, and a lookup returns [`Lookup::Absent`] at once. The filter also identifies the first row
+//!   of a new key, which is that key's whole record, whichever cell it belongs to. Such a row creates an
+//!   entry if no other row of the group was in flight when it began and none has begun since.
 //!
 //! So an entry always contains every finished row of its key, and a new entry never lacks an in-flight row
 //! that a reader may already have seen in the engine. Reads are therefore monotonic.
 //!
 //! Eviction uses the CLOCK algorithm per stripe, with a budget in bytes.
+//!
+//! For each write, the cache also reports the change in the key's *effective expiry*: the time from which the
+//! key no longer exists for reads. The store uses this to maintain its [key counts](crate::key_counts).
 
 mod elements;
 mod entry;
@@ -59,11 +67,12 @@ use crate::visibility::Visibility;
 
 /// Fixed cost of an entry: its table bucket at the typical load factor, and the allocation header.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
-/// An entry may use at most 1/N of a stripe's budget.
+/// An entry may use at most the stripe's budget divided by this number.
 const ENTRY_BUDGET_DIVISOR: usize = 8;
-/// Collection elements have a separate budget: this multiple of the budget for everything else.
+/// The elements of collections have a separate budget. It is the cache's main budget multiplied by this
+/// factor.
 const ELEMENTS_FACTOR: usize = 1;
-/// The Bloom filter gets 1/N of the cache's bytes.
+/// The size of the Bloom filter is the cache's budget divided by this number.
 const KEY_FILTER_DIVISOR: usize = 32;
 
 /// Number of keys prefetched at a time: roughly the number of memory loads that a CPU can have outstanding.
@@ -75,6 +84,7 @@ pub(crate) struct RowCache {
     /// The groups of all stripes, ordered by stripe.
     groups: Box<[Group]>,
     key_filter: KeyFilter,
+    /// The number of lookups that returned [`Lookup::Absent`].
     absent: AtomicU64,
     /// Total bytes of elements in all stripes.
     elements_bytes: AtomicUsize,
@@ -87,7 +97,7 @@ pub(crate) struct RowCache {
 /// The cache state at the time a row's commit began.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WriteTicket {
-    /// Whether the row is the first of its key.
+    /// Whether the Bloom filter has shown that the key had no earlier row.
     is_first: bool,
     /// The group's `started` counter, if no other row of the group was in flight.
     sole_writer_at: Option<u64>,
@@ -115,7 +125,8 @@ struct Stripe {
     table: HashTable<Entry>,
     bytes: usize,
     bytes_max: usize,
-    /// Bytes of elements. They are accounted separately because one collection may exceed a stripe's budget.
+    /// Total size of the collection elements in this stripe. It is not included in `bytes`, because a single
+    /// collection may exceed a stripe's budget.
     elements_bytes: usize,
     /// The CLOCK hand: the next bucket that eviction examines.
     hand: usize,
@@ -176,10 +187,10 @@ impl RowCache {
         })
     }
 
-    /// Prefetches the entries of up to [`PREFETCH_KEYS_MAX`] key hashes into the CPU cache. Sequential
-    /// lookups each stall on memory three times; here the stalls overlap. All locks are taken before the
-    /// first lookup, because a CPU does not read ahead across a lock acquisition. Contended stripes are
-    /// skipped, so the call never blocks.
+    /// Prefetches the entries of up to [`PREFETCH_KEYS_MAX`] key hashes into the CPU cache. An ordinary
+    /// lookup waits for three CPU cache misses in a row. Here, the misses of different keys overlap. All
+    /// locks are taken before the first lookup, because a CPU does not read ahead across a lock acquisition.
+    /// Contended stripes are skipped, so the call never blocks.
     pub(crate) fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {
         let mut stripes = [const { None }; PREFETCH_KEYS_MAX];
         for (stripe, hash) in stripes.iter_mut().zip(hashes.clone()) {
@@ -202,12 +213,12 @@ impl RowCache {
         std::hint::black_box(checksum);
     }
 
-    /// Offers the engine's `record` of `key`, read after `ticket` was taken. Returns the record that the
-    /// reader must use.
+    /// Caches `record`, which was read from the engine after `ticket` was taken, unless it may be stale or is
+    /// too large. Returns the record that the reader must use.
     ///
-    /// If another reader has filled the entry in the meantime, the entry's record is returned. The engine's
-    /// record may include an in-flight row that the entry lacks, and the next reader would then see older
-    /// data.
+    /// If another reader has filled the entry in the meantime, the entry's record is returned. The reason is
+    /// that `record` may include an in-flight row that the entry lacks. If this reader returned that row, the
+    /// next reader, which uses the entry, would see older data.
     pub(crate) fn fill(&self, key: KeyRef<'_>, ticket: MissTicket, record: Record) -> Record {
         self.fill_hashed(key, key.hash64(), ticket, record)
     }
@@ -249,8 +260,9 @@ impl RowCache {
         self.key_filter.has_bits(hash)
     }
 
-    /// Finishes `row` after it was written to the engine. Returns the change in the key's effective expiry
-    /// under `visibility`, or `None` if it is known to be unchanged. `scratch` is a reusable buffer.
+    /// Finishes `row` after it was written to the engine. Returns the change in the key's effective expiry,
+    /// or `None` if the expiry is known to be unchanged. `visibility` determines which rows are hidden, for
+    /// example by `FLUSHDB`. `scratch` is a reusable buffer.
     pub(crate) fn finish(
         &self,
         hash: u64,
@@ -295,29 +307,29 @@ impl RowCache {
         group.raise_mark(row.version);
         group.finished.fetch_add(1, Ordering::SeqCst);
         self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, row.key));
-        // The previous expiry is not worth tracking: where values are this long, a recount has few keys to
-        // scan.
+        // The previous expiry is reported as unknown, so the keys of the slot will have to be recounted. That
+        // is cheap, because a store with values this long has few keys.
         Some(ExpiryTransition {
             before: ticket.is_first.then_some(EffectiveExpiry::ABSENT),
             after: EffectiveExpiry::from_row(row, flush_version),
         })
     }
 
-    /// Passes a finished `row` to the load in progress, if any.
+    /// If a large collection is being loaded, passes the finished `row` to that load (see [`loading`]).
     fn forward_to_load(&self, hash: u64, row: &Row<'_>) {
         if self.is_loading.load(Ordering::Relaxed) {
             self.loading.buffer_row(hash, row);
         }
     }
 
-    /// Ends a row that began but was not written.
+    /// Ends the commit of a row that was registered with [`RowCache::begin`] but was not written.
     pub(crate) fn abandon(&self, hash: u64) {
         let location = GroupLocation::of(hash);
         let _stripe = self.stripes[location.stripe].lock();
         self.groups[location.group].finished.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Adds the hash of a key that the engine has to the Bloom filter.
+    /// Adds `hash` to the Bloom filter. It is the hash of a key that exists in the engine.
     pub(crate) fn add_to_filter(&self, hash: u64) {
         self.key_filter.insert(hash);
     }
@@ -337,7 +349,8 @@ impl RowCache {
         self.key_filter.keys_max()
     }
 
-    /// The group index of `hash`. Keys of the same group exclude each other in [`RowCache::begin_exclusive`].
+    /// The group index of `hash`. [`RowCache::begin_exclusive`] can succeed for only one key of a group at a
+    /// time.
     pub(crate) fn group_index(&self, hash: u64) -> usize {
         GroupLocation::of(hash).group
     }
@@ -352,8 +365,9 @@ impl RowCache {
         started.compare_exchange(finished, finished + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }
 
-    /// Ends a sweep that was registered as a row in flight: applies `swept` to the entry unless the entry has
-    /// a newer register. Returns whether the swept row was the newest, as far as the cache knows.
+    /// Ends a sweep that was registered as a row in flight: applies the tombstone `swept` to the entry unless
+    /// the entry has a newer register row. Returns whether the swept row was the newest, as far as the cache
+    /// knows.
     pub(crate) fn sweep(&self, hash: u64, swept: &Row<'_>) -> bool {
         let location = GroupLocation::of(hash);
         let mut stripe = self.stripes[location.stripe].lock();
@@ -371,13 +385,15 @@ impl RowCache {
         self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, key));
     }
 
-    /// The size of the largest collection worth loading, in bytes. Leaves headroom for growth.
+    /// The size of the largest collection worth loading, in bytes. It is less than the budget for elements,
+    /// so that the collection can grow after it is loaded.
     pub(crate) fn loaded_bytes_max(&self) -> usize {
         self.elements_bytes_max / 4 * 3
     }
 
-    /// Runs `work` on a stripe and updates the total size of elements. If the total exceeds its budget,
-    /// evicts collections that were not used recently.
+    /// Runs `work` on a stripe and updates the cache's total size of elements. If the total exceeds its
+    /// budget and this stripe holds more than its share, evicts the stripe's collections that were not used
+    /// recently.
     fn with_element_accounting<R>(&self, stripe: &mut Stripe, work: impl FnOnce(&mut Stripe) -> R) -> R {
         let before = stripe.elements_bytes;
         let result = work(stripe);
@@ -395,7 +411,8 @@ impl RowCache {
         result
     }
 
-    /// The numbers of hits, lookups of keys known to be absent, misses, entries and bytes.
+    /// Returns, in this order: the number of hits, the number of lookups of keys known to be absent, the
+    /// number of misses, the number of entries, and the total size of the entries in bytes.
     pub(crate) fn counts(&self) -> [u64; 5] {
         let absent = self.absent.load(Ordering::Relaxed);
         self.stripes.iter().fold([0, absent, 0, 0, 0], |[hits, absent, misses, entries, bytes], stripe| {
@@ -439,9 +456,10 @@ impl Stripe {
             let transition = elements::merge(entry, row, visibility);
             let after = entry.elements_bytes();
             self.elements_bytes = self.elements_bytes - before + after;
-            // Evict a collection that outgrows the whole cache, even a hot one, if its elements can be read
-            // by name. A command that needs all elements loads the collection despite this limit, and it then
-            // stays cached while in use.
+            // If the collection has just outgrown the cache's whole budget for elements, evict it even if it
+            // is hot, provided that it is a hash, set or sorted set. The elements of those types can be read
+            // from the engine individually, by name. A command that needs all elements loads the collection
+            // again despite the budget, and the collection then stays cached while it is in use.
             let kind = || entry.collection.as_ref().and_then(|collection| collection.elements().kind());
             if (before..after).contains(&(self.bytes_max * STRIPES * ELEMENTS_FACTOR))
                 && matches!(kind(), Some(ElementKind::Hash | ElementKind::Set | ElementKind::SortedSet))
@@ -479,7 +497,7 @@ impl Stripe {
         1 + key.key.len() + record_bytes + ENTRY_OVERHEAD_BYTES <= self.bytes_max / ENTRY_BUDGET_DIVISOR
     }
 
-    /// Inserts an entry of `bytes`, unless the key already has one.
+    /// Inserts an entry with the encoded key and record in `bytes`, unless the key already has one.
     fn insert_if_absent(
         &mut self,
         hash: u64,
@@ -508,7 +526,7 @@ impl Stripe {
         }
     }
 
-    /// Evicts the entries with elements that were not looked up since the previous call.
+    /// Evicts each entry that holds a collection and has not been looked up since the previous call.
     fn evict_collections(&mut self) {
         let (mut bytes, mut elements_bytes) = (0, 0);
         self.table.retain(|entry| {

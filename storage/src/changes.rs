@@ -1,4 +1,5 @@
-//! A bounded log of recently changed keys, for invalidating client-side cache entries.
+//! A bounded log of recently changed keys, for invalidating client-side cache entries. The server *polls* the
+//! log periodically for the changes since its previous poll.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
@@ -7,7 +8,8 @@ use parking_lot::Mutex;
 
 use crate::version::Version;
 
-/// Maximum number of retained changes: four times what a busy node stores between two polls.
+/// Maximum number of retained changes: four times the number of rows that a busy node commits between two
+/// polls.
 const CHANGES_MAX: usize = 1 << 14;
 /// Maximum total size of the retained keys.
 const KEY_BYTES_MAX: usize = 2 << 20;
@@ -30,7 +32,8 @@ pub struct KeyChanges {
     pub changes: Option<Vec<KeyChange>>,
 }
 
-/// The most recent changes of a store. Records nothing unless it is being polled.
+/// The most recent changes of a store. Recording starts with the first poll, and stops if more than
+/// [`CHANGES_MAX`] changes are added without another poll.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeLog {
     is_polled: AtomicBool,
@@ -49,8 +52,9 @@ struct Log {
 
 impl ChangeLog {
     /// Appends `changes`, which must already be visible to reads. The caller must have executed a full memory
-    /// fence after they became visible, and the poller executes one too. So either this call observes the
-    /// poll, or a read after the poll sees the rows.
+    /// fence after they became visible. [`ChangeLog::since`] also executes a fence, after it sets
+    /// `is_polled`. So a concurrent first poll cannot miss a change: either this call sees `is_polled` and
+    /// records the change, or every read after the poll sees the changed rows.
     pub(crate) fn add(&self, changes: impl Iterator<Item = KeyChange>) {
         if !self.is_polled() {
             return;

@@ -9,20 +9,21 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-/// The default reserve is 1/N of the disk, capped at `RESERVE_BYTES_MAX`: enough for a flush and a
-/// compaction.
+/// The default reserve is the size of the disk divided by this number, but at most `RESERVE_BYTES_MAX`. That
+/// is enough for a memtable flush and a compaction.
 const RESERVE_DIVISOR: u64 = 10;
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
-/// Hysteresis: a full disk accepts rows again once the free space exceeds the reserve by 1/N, so that the
-/// state does not flip with each flush.
+/// A full disk accepts rows again only once the free space exceeds the reserve by
+/// `reserve / HYSTERESIS_DIVISOR`, so that the state does not flip with each memtable flush.
 const HYSTERESIS_DIVISOR: u64 = 4;
-/// An engine that ran out of space is reopened once 1/N of the reserve is free. Reopening flushes its log to
-/// SST files.
+/// An engine that ran out of space is reopened once more than `reserve / REOPEN_DIVISOR` bytes are free.
+/// Reopening needs space, because it flushes the write-ahead log to SST files.
 const REOPEN_DIVISOR: u64 = 8;
 /// The operator is warned while the free space is below this multiple of the reserve.
 const LOW_SPACE_FACTOR: u64 = 2;
-/// Free space is checked again after writing 1/N of the space above the reserve. The margin is needed because
-/// a row is written to both the log and an SST file, and a compaction may be running.
+/// The *headroom* is the free space in excess of the reserve. The free space is checked again after
+/// `headroom / CHECK_DIVISOR` bytes of writes. Waiting for the whole headroom would be too late, because a
+/// row is written to both the write-ahead log and an SST file, and a compaction may be using space too.
 const CHECK_DIVISOR: u64 = 4;
 /// Minimum number of bytes written between two checks.
 const CHECK_BYTES_MIN: u64 = 64 << 10;
@@ -37,7 +38,7 @@ pub(crate) struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// No known limit.
+    /// The value for an engine whose space has no known limit.
     pub(crate) const UNLIMITED: DiskSpace = DiskSpace { size: 0, free: u64::MAX };
 }
 
@@ -65,7 +66,8 @@ impl DiskStats {
         self.free > self.reserve / REOPEN_DIVISOR
     }
 
-    /// The state that follows `self` after measuring `space`.
+    /// Computes the new state from the previous one (`self`) and the measurement `space`. A `reserve` of 0
+    /// selects the default.
     fn next(&self, space: DiskSpace, reserve: u64) -> DiskStats {
         let DiskSpace { size, free } = space;
         let reserve = if reserve == 0 { (size / RESERVE_DIVISOR).min(RESERVE_BYTES_MAX) } else { reserve };
@@ -82,8 +84,9 @@ pub(crate) struct SpaceMonitor {
     is_full: AtomicBool,
     /// Whether the engine ran out of space and has not written successfully since.
     is_out_of_space: AtomicBool,
-    /// Bytes written since the store was opened, and the count at which the next check is due.
+    /// Bytes written since the store was opened.
     written: AtomicU64,
+    /// The value of `written` at which the next check is due.
     next_check_at: AtomicU64,
 }
 
@@ -98,7 +101,8 @@ impl SpaceMonitor {
         self.written.load(Ordering::Relaxed)
     }
 
-    /// Records a measurement. A `reserve` of 0 selects the default, and `None` keeps the current one.
+    /// Records a measurement. If `reserve` is `Some(0)`, the default reserve is used. If it is `None`, the
+    /// current reserve is kept.
     pub(crate) fn update(&self, space: DiskSpace, reserve: Option<u64>) -> DiskStats {
         let mut latest = self.latest.lock();
         *latest = latest.next(space, reserve.unwrap_or(latest.reserve));
@@ -174,7 +178,7 @@ mod tests {
         let mut free = 500 * MIB;
         let mut checks = 0;
         while !monitor.is_full() {
-            // Each row is written to the log and to an SST file.
+            // Each row is written to the write-ahead log and to an SST file.
             free -= 2 * 10_000;
             if monitor.record_write(10_000) {
                 monitor.update(DiskSpace { size: 1_000 * MIB, free }, Some(10 * MIB));

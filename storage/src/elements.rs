@@ -2,10 +2,10 @@
 //!
 //! Each element has an [element ID](ElementId) within its key, and the newest row for an ID wins. So writes
 //! to different elements on both sides of a partition all survive. The key's register supersedes every
-//! element row that is not newer, so DEL and SET write one row regardless of the number of elements.
+//! element row that is not newer, so `DEL` and `SET` write one row regardless of the number of elements.
 //!
-//! A deleted element leaves a tombstone, which only suppresses older rows. Reads and counts cover live
-//! elements only, and so do digests as long as any element is live.
+//! A deleted element leaves a tombstone, which only suppresses older rows. Reads and counts ignore
+//! tombstones. So does the digest, unless no element is live (see [`Elements::digest`]).
 
 mod bucket_digests;
 mod chunks;
@@ -41,7 +41,7 @@ pub use watermarks::{LIST_MIDDLE, ListSide, outer_position};
 #[derive(Clone, Copy, Debug)]
 struct StoredExpiry {
     at: UnixMillis,
-    /// The same time, encoded as in its row.
+    /// `at` in the encoding that the expiry row uses.
     content: [u8; 8],
 }
 
@@ -52,29 +52,33 @@ pub struct Elements {
     live: Sequence<Element>,
     /// Tombstones, by ID.
     tombstones: Sequence<(ElementId, Version)>,
-    /// Score index. Built when the set grows large, or on first use.
+    /// The members of a sorted set, ordered by score. This *score index* is built when the set grows large,
+    /// or on first use.
     by_score: OnceLock<Sequence<ScoredMember>>,
-    /// A bulk load is in progress, and builds the score index at its end.
+    /// Whether a bulk load is in progress. If so, the score index is not built until the load ends.
     is_bulk_loading: bool,
     /// Number of live elements, by kind.
     counts: [usize; ElementKind::COUNT],
     /// Trim watermarks, by ID.
     watermarks: Sequence<TrimWatermark>,
-    /// The row that sets or removes the key's expiry, and so overrides the register's.
+    /// The version and content of the *expiry row*, which sets or removes the key's expiry. It overrides the
+    /// expiry in the register row.
     expiry_override: Option<(Version, Option<StoredExpiry>)>,
     /// Sum of the hashes of the live elements.
     hash_sum: u64,
+    /// The greatest version of any row.
     newest: Version,
     /// Lower bound on the row versions.
     oldest: Version,
     /// Rows at or below this version are superseded.
     base: Version,
     bytes: usize,
-    /// For a [projection](Elements::projection): one bit for each kind that has omitted elements.
+    /// If this is a [projection](Elements::projection), which holds only some of the key's elements: one bit
+    /// for each kind of which it omits live elements.
     omitted_kinds: u8,
 }
 
-/// Equal if the rows are equal.
+/// Two values are equal if they have the same rows and omit the same kinds of elements.
 impl PartialEq for Elements {
     fn eq(&self, other: &Elements) -> bool {
         let summaries_match = (self.hash_sum, self.newest, self.omitted_kinds)
@@ -121,13 +125,15 @@ impl Elements {
         }
     }
 
-    /// Sets or deletes the element at `id` unconditionally, for a command that changes it twice under one
-    /// version.
+    /// Sets or deletes the element at `id` without comparing versions. This is needed when one command
+    /// changes an element twice, because both changes have the same version.
     pub fn overwrite(&mut self, id: ElementId, version: Version, element: Option<&Element>) {
         self.replace_if(id, version, element.cloned(), |_| true);
     }
 
-    /// Replaces the row at `id` if there is none, or if `should_replace` holds for its version.
+    /// Stores `new` at `id`, or a tombstone if `new` is `None`, and returns whether it did. An existing row
+    /// is replaced only if `should_replace` returns true for its version. A row that a trim watermark
+    /// supersedes is not stored.
     fn replace_if(
         &mut self,
         id: ElementId,
@@ -238,8 +244,9 @@ impl Elements {
         self.bytes += ELEMENT_BYTES + content.len();
     }
 
-    /// Adds a row to the counts and the digest without storing it, for a
-    /// [summary](crate::read::large::LargeKeyReader::summary). Call it at most once per `id`.
+    /// Adds a row to the counts and the digest without storing it. This is used to
+    /// [summarize](crate::read::large::LargeKeyReader::summary) a large collection without holding it in
+    /// memory. Call it at most once per `id`.
     pub(crate) fn add_to_summary(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) {
         self.update_version_bounds(version);
         content.into_iter().for_each(|content| self.add_to_totals(id, version, content));
@@ -285,7 +292,8 @@ impl Elements {
         }
     }
 
-    /// Returns a projection, which has only the rows at `ids` and records of which kinds it omits elements.
+    /// Returns a *projection*: a partial copy that has only the rows at `ids` and the collection-wide rows.
+    /// It also records the kinds of the live elements that it omits.
     #[must_use]
     pub fn projection(&self, ids: impl Iterator<Item = ElementId>) -> Elements {
         let (mut projection, mut counts) = (Elements { base: self.base, ..Elements::default() }, self.counts);
@@ -343,11 +351,11 @@ impl Elements {
         self.newest
     }
 
-    /// A digest of the IDs and versions of the live elements and of the expiry row. If no element is live, a
-    /// digest of the newest version; 0 if there are no rows.
+    /// A digest of the IDs and versions of the live elements and of the expiry row. If no element is live, it
+    /// is a digest of the newest version instead. If there are no rows, it is 0.
     ///
-    /// While other elements are live, tombstones need not be covered: a replica that still has the deleted
-    /// element already has a different digest.
+    /// As long as any element is live, the digest need not include tombstones. A replica that has missed a
+    /// deletion still has the deleted element, so its digest differs anyway.
     pub fn digest(&self) -> u64 {
         if self.counts == [0; ElementKind::COUNT] && self.omitted_kinds == 0 {
             return if self.is_empty() { 0 } else { mix(mix(1, self.newest.hlc.0), self.newest.node) };
@@ -375,8 +383,8 @@ impl Elements {
         self.expiry_override().flatten()
     }
 
-    /// The expiry that was set after the register was written, if any. It also applies to a string.
-    /// `Some(None)` means that the expiry was removed.
+    /// The expiry that was set after the register row was written, if any. It applies whether the key holds a
+    /// collection or a string. `Some(None)` means that the expiry was removed.
     pub(crate) fn expiry_override(&self) -> Option<Option<UnixMillis>> {
         self.expiry_override.map(|(_, expiry)| expiry.map(|expiry| expiry.at))
     }
@@ -391,7 +399,7 @@ impl Elements {
         self.counts.get(kind as usize).copied().unwrap_or_default()
     }
 
-    /// Number of live elements that sort before `kind`.
+    /// Number of live elements whose kind sorts before `kind`.
     fn start_rank(&self, kind: ElementKind) -> usize {
         self.counts.iter().take(kind as usize).sum()
     }
@@ -454,7 +462,8 @@ impl Elements {
         self
     }
 
-    /// Number of leading sorted set members, ordered by score and name, for which `is_before` holds.
+    /// The rank of the first sorted set member, in the order of score and name, for which `is_before` returns
+    /// false.
     pub fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
         self.score_index().partition_point(|ScoredMember(member)| is_before(member.score(), member.name()))
     }

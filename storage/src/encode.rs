@@ -9,17 +9,18 @@
 //! expiry key expiry ms u64 BE | row key                                                   (value empty)
 //! ```
 //!
-//! The prefix is the top 32 bits of the key's ring position, so the rows of a slot are contiguous. Within a
-//! cell, the complemented version sorts the newest row first. All other cell kinds sort before the register.
-//! So if a key's first row is a register row, the key is a plain string, and one seek serves the read.
+//! The prefix is the top 32 bits of the key's ring position, so the rows of a slot are contiguous. The bits
+//! of the version are inverted (`!hlc`, `!node`), so that the newest row of a cell sorts first. All other
+//! cell kinds sort before the register. So if a key's first row is a register row, the key is a plain string,
+//! and one seek serves the read.
 //!
-//! A string longer than [`PART_BYTES`] is stored in *parts*, separate entries after all rows of its key,
-//! because an engine holds several copies of a value in memory during a flush or compaction. The row itself
-//! then stores only the length. Parts have the version of their row, are written before it, and are removed
-//! after it ([`crate::superseded`]).
+//! A string longer than [`PART_BYTES`] is split into *parts*, which are stored as separate entries after all
+//! rows of its key. This limits memory use, because the storage engine holds several copies of a value in
+//! memory during a flush or compaction. The row itself then stores only the length. Parts have the version of
+//! their row, are written before it, and are removed after it ([`crate::superseded`]).
 //!
-//! Varints are LEB128 in shortest form. The top two bits of a row value's first byte are its format, which is
-//! currently 0.
+//! Varints are LEB128 in shortest form. The top two bits of a row value's first byte are reserved for a
+//! format number, which is currently 0.
 
 use crate::elements::{ElementId, ElementKind};
 use crate::error::StorageError;
@@ -42,7 +43,8 @@ const BODY_VALUE: u8 = 2;
 const BODY_COUNTER: u8 = 3;
 const BODY_SIBLINGS: u8 = 4;
 const BODY_IN_PARTS: u8 = 5;
-/// The code of the string encoding is added to this.
+/// The body kind of a string with a [`StringEncoding`] is this number plus the encoding's code. That code is
+/// at least 1, so the sum never equals `BODY_IN_PARTS`.
 const BODY_WITH_ENCODING: u8 = 5;
 const BODY_MASK: u8 = 0x0f;
 const FLAG_EXPIRY: u8 = 0x10;
@@ -61,10 +63,12 @@ pub(crate) struct RowKey<'a> {
     pub(crate) db: u8,
     pub(crate) key: &'a [u8],
     pub(crate) cell: Cell,
-    /// For a part, its index in the string of the register row with this version; `None` for a row.
+    /// If this is a part key, the index of the part within its string. The string belongs to the register row
+    /// with the same version. `None` if this is a row key.
     pub(crate) part: Option<u32>,
     pub(crate) version: Version,
-    /// Length of the leading bytes that all rows of the key share (from the prefix through the key).
+    /// The number of leading bytes that all row keys of this key share: the prefix, the database, the key
+    /// length and the key.
     pub(crate) key_bytes: usize,
 }
 
@@ -78,7 +82,7 @@ pub(crate) struct RowValue<'a> {
     pub(crate) parts_bytes: usize,
 }
 
-/// Appends the value of a part's entry.
+/// Appends the engine value that stores `part`, which is one part of a long string.
 pub(crate) fn put_part_value(out: &mut Vec<u8>, part: &[u8]) {
     out.push(BODY_VALUE);
     out.extend_from_slice(part);
@@ -265,7 +269,8 @@ fn parse_row_value(bytes: &[u8]) -> Option<RowValue<'_>> {
         }
         BODY_SIBLINGS => {
             let (base, set) = take_base(rest)?;
-            // Code that merges the row relies on this validation.
+            // Validate the sibling set here, because the code that merges rows assumes that it is
+            // well-formed.
             SiblingSet::decode(set).ok()?;
             Body::Siblings { base, set }
         }

@@ -1,4 +1,8 @@
-//! The storage engine interface, and iteration over an engine's rows.
+//! The storage engine interface, and iteration over an engine's entries.
+//!
+//! An engine stores key-value pairs, called *entries*, in several column families. A *walk* iterates over
+//! entries in key order. It passes each entry to a callback, the *visitor*, which decides where the walk
+//! continues.
 
 pub(crate) mod memory;
 #[cfg(feature = "rocksdb")]
@@ -52,21 +56,21 @@ pub(crate) enum WalkResult {
     Incomplete,
 }
 
-/// Visits one entry (key, value) and decides where to continue. It must not call the engine, which could
-/// deadlock.
+/// The visitor of a walk: receives one entry (key, value) and decides where to continue. It must not call the
+/// engine, because such a call could deadlock.
 pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Advance, StorageError> + 'a;
 
 /// Writes a final batch to the salvaged copy, and replaces the corrupt database with it.
 pub(crate) type InstallCopy<'a> = dyn FnMut(&mut Batch) -> Result<(), StorageError> + 'a;
-/// Receives the prefix ranges that cover all unreadable rows, and calls [`InstallCopy`] to install the
-/// salvaged copy.
+/// The last step of a salvage. Receives the ranges of ring positions that contain all the unreadable rows,
+/// and calls [`InstallCopy`] to install the salvaged copy.
 pub(crate) type FinishSalvage<'a> =
     dyn FnMut(&[PrefixRange], &mut InstallCopy<'_>) -> Result<(), StorageError> + 'a;
 
 /// A sorted, durable map with atomic batches.
 ///
-/// Every write is blind. A written batch is visible to every walk that starts later. A walk sees a
-/// concurrently written batch either completely or not at all.
+/// A write never reads the entries that it replaces. A written batch is visible to every walk that starts
+/// later. A walk sees a concurrently written batch either completely or not at all.
 pub(crate) trait Engine: Send + Sync {
     /// Writes an encoded [`crate::Batch`]. On return, the OS has the data; if `sync` is set, it is on stable
     /// storage.
@@ -75,12 +79,14 @@ pub(crate) trait Engine: Send + Sync {
     /// [`StorageError::Full`] if the disk is full. Nothing is written, and later writes may succeed.
     fn write(&self, batch: &[u8], sync: bool) -> Result<(), StorageError>;
 
-    /// Backpressure: blocks while the flush backlog is so large that writes would soon stall.
+    /// Backpressure: blocks while so much data is waiting to be flushed from memtables to files that the
+    /// engine would soon block all writes.
     fn wait_for_flush_backlog(&self) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// Walks the entries of the row family that begin with `key`, the common prefix of one key's rows.
+    /// Walks the rows of one Redis key: the entries of [`Family::Rows`] whose engine keys begin with
+    /// `key_prefix`.
     fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<WalkResult, StorageError>;
 
     /// Walks the entries of `family` in order, from `start` to `end` (exclusive; unbounded if `None`).
@@ -106,7 +112,8 @@ pub(crate) trait Engine: Send + Sync {
         Ok(())
     }
 
-    /// Releases resources that reads have cached and that were not used since the last call.
+    /// Releases resources that are kept for reuse by reads, such as iterators, if they have not been used
+    /// since the last call.
     fn release_idle(&self);
 
     /// Verifies that the column family IDs in batches match the engine's. Called before the first write.
@@ -124,7 +131,8 @@ pub(crate) trait Engine: Send + Sync {
 
     /// Salvages a corrupt database by replacing it with a copy of all readable data. Reads and writes
     /// continue except during the final switch. If other replicas have the data (`has_replicas`), the copy
-    /// keeps no rows in unreadable ranges, because the remaining rows may be stale.
+    /// leaves each range with unreadable rows completely empty, because the rows that survive in such a range
+    /// may be older than the lost ones.
     fn salvage(&self, _has_replicas: bool, _finish: &mut FinishSalvage<'_>) -> Result<(), StorageError> {
         Ok(())
     }
@@ -151,7 +159,7 @@ pub(crate) trait Cursor {
 /// Number of older versions to step over before seeking instead (a step costs about a tenth of a seek).
 const STEPS_BEFORE_SEEK: usize = 8;
 
-/// Walks `cursor` from `start` while the keys satisfy `within`.
+/// Walks `cursor` from `start` for as long as the keys satisfy `is_in_range`.
 pub(crate) fn walk(
     cursor: &mut impl Cursor,
     start: &[u8],
@@ -182,7 +190,7 @@ pub(crate) fn walk(
                         id.put(&mut cell);
                     }
                     Advance::Register => cell.push(KIND_REGISTER),
-                    // Greater than every cell kind.
+                    // `0xff` is greater than every cell kind, so the seek passes all rows of the key.
                     _ => cell.push(0xff),
                 }
                 cursor.seek(&cell);
@@ -192,7 +200,8 @@ pub(crate) fn walk(
     Ok(())
 }
 
-/// Moves to the first entry that does not begin with `cell`.
+/// Skips the remaining versions of a cell: moves to the first entry whose key does not begin with
+/// `cell_prefix`.
 fn skip_cell(cursor: &mut impl Cursor, cell: &mut Vec<u8>) {
     for _ in 0..STEPS_BEFORE_SEEK {
         cursor.advance();
@@ -200,7 +209,8 @@ fn skip_cell(cursor: &mut impl Cursor, cell: &mut Vec<u8>) {
             return;
         }
     }
-    // Seek past the oldest possible version: all ones, plus one more byte.
+    // Seek past the oldest possible version. Versions are stored inverted, so all bits of the oldest are set,
+    // and one more byte gives a key that sorts after it.
     cell.extend_from_slice(&[0xff; VERSION_BYTES]);
     cell.push(0);
     cursor.seek(cell);

@@ -23,7 +23,8 @@ pub enum StorageError {
     /// from other replicas.
     #[error("this replica may have lost rows, and anti-entropy has not restored them yet")]
     Incomplete,
-    /// The directory uses another version of the on-disk format. Its data was not modified.
+    /// The data directory uses another version of the on-disk format. The attempt to open it has not modified
+    /// its data.
     #[error(
         "the data directory has on-disk format {found}, this program supports format {supported}: run `gyre export` with the version that wrote it, and `gyre import` into a new cluster"
     )]

@@ -8,15 +8,15 @@ use crate::key::KeyRef;
 use crate::row::{Body, Cell, Row};
 use crate::version::{UnixMillis, Version};
 
-/// An expiry index entry that is due.
+/// An entry of the expiry index that is *due*: its expiry time has been reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DueEntry {
-    /// The expiry time of the row, or of its earliest sibling that had not been swept when the entry was
-    /// written.
+    /// The expiry time of the row. For a row of siblings, it is the earliest expiry among the siblings whose
+    /// values the expiry sweeper had not yet freed when the entry was written.
     pub expiry: UnixMillis,
     pub db: u8,
     pub key: Vec<u8>,
-    /// The row's cell: the register, or an actor's siblings.
+    /// The row's cell: the register, an actor's siblings, or the element that holds a collection's expiry.
     pub cell: Cell,
     pub version: Version,
 }

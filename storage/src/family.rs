@@ -13,7 +13,8 @@ pub(crate) enum Family {
     Hints = 3,
     /// The leaves of Merkle trees, by slot.
     Tree = 4,
-    /// The segments with rows that their Merkle tree does not reflect yet.
+    /// Dirty marks: the segments of the ring (fixed subranges of a slot) with rows that have not been hashed
+    /// into the slot's Merkle tree yet.
     Dirty = 5,
     /// The transaction log: intents and records of transactions that are not finished, by transaction ID.
     Transactions = 6,

@@ -1,4 +1,4 @@
-//! Flush versions: for each database, the version up to which FLUSHDB has deleted all rows.
+//! Flush versions: for each database, the version up to which `FLUSHDB` or `FLUSHALL` has deleted all rows.
 
 use std::sync::Arc;
 
@@ -31,8 +31,8 @@ impl FlushVersions {
         self.0.store(Arc::new(merged));
     }
 
-    /// The maximum of the current flush version and `others`, for each database; `None` if none would
-    /// increase.
+    /// For each database, the greater of its current flush version and its entry in `others`. Returns `None`
+    /// if no flush version would increase.
     pub(crate) fn merged_with(&self, others: &[Version]) -> Option<Vec<Version>> {
         let mut merged = self.all().to_vec();
         let databases = others.len().min(DATABASES_MAX);
@@ -56,7 +56,8 @@ pub(crate) fn for_db(flush_versions: &[Version], db: u8) -> Version {
     flush_versions.get(usize::from(db)).copied().unwrap_or_default()
 }
 
-/// Encodes the metadata record: 16 bytes per database, starting at database 0.
+/// Encodes the metadata record that persists the flush versions: 16 bytes per database, starting at database
+/// 0.
 pub(crate) fn encode(flush_versions: &[Version]) -> Vec<u8> {
     let mut out = Vec::with_capacity(flush_versions.len() * VERSION_BYTES);
     for flush_version in flush_versions {
@@ -66,7 +67,7 @@ pub(crate) fn encode(flush_versions: &[Version]) -> Vec<u8> {
     out
 }
 
-/// Decodes the metadata record.
+/// Decodes the output of [`encode`].
 pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Version>, StorageError> {
     let corrupt = || StorageError::corrupt("malformed record of flush versions");
     let (versions, rest) = bytes.as_chunks::<VERSION_BYTES>();

@@ -1,25 +1,30 @@
-//! Storage for hinted handoff: the keys whose writes other nodes missed, and repair marks for slots where
-//! individual keys are no longer tracked.
+//! Storage for hints and repair marks. A hint names a key for which another node, the *target*, has missed a
+//! write. When a hint is dropped or expires, its slot gets a *repair mark* instead, so that anti-entropy
+//! repairs the whole slot. Hints and marks are written without reading their previous values.
 //!
 //! ```text
-//! hint key    target u64 BE | prefix u32 BE | db u8 | key        in the hints family, written blindly
+//! hint key    target u64 BE | prefix u32 BE | db u8 | key        in the hints family
 //! hint value  missed timestamp u64 BE | sequence u64 BE
-//! mark        "storage.mark.NNNNN" (slot) = timestamp, u64 BE    in the meta family, written blindly
+//! mark        "storage.mark.NNNNN" (slot) = timestamp, u64 BE    in the meta family
 //! ```
 //!
+//! (`prefix` is the top 32 bits of the key's ring position, and BE means big-endian.)
+//!
 //! Hints are a set of keys per target, not a log: a key written a thousand times has one hint. A hint is
-//! committed in the same batch as its row. An in-memory index ([`HintIndex`]) keeps these writes blind. For
-//! each target it holds the key hashes, which give exact counts and sizes without a read, and the oldest
-//! timestamp.
+//! committed in the same batch as its row. For each target, an in-memory index ([`HintIndex`]) holds the
+//! hashes of the hinted keys and the oldest missed timestamp. So the number and size of the hints are known
+//! exactly, although a write does not check on disk whether its key already has a hint.
 //!
-//! A hint is removed only if its value still equals the one that was replayed. Every write of a hint assigns
-//! a new sequence number, so an equal value means that no write was missed since, even if hints for older
-//! rows arrive later.
+//! After a hint has been *replayed* (its key's record was delivered to the target), it is removed only if its
+//! stored value is still the same. Every write of a hint assigns a new sequence number, so an unchanged value
+//! means that the target has missed no further write. The timestamp alone would not prove that, because hints
+//! do not always arrive in timestamp order.
 //!
-//! Removal of hints, repair marks or fallback rows is optimistic ([`Removal`]). A removal first reads them,
-//! which may be slow, while concurrent commits record the hints that they add. Commits that carry hints may
-//! overlap each other, and are blocked only while the remaining removals are written. Commits without hints
-//! take no lock.
+//! The removal of hints, repair marks or fallback rows (rows that this node stores on behalf of a replica
+//! that is down) is optimistic ([`Removal`]). It first reads the entries to remove, which may be slow.
+//! Meanwhile, concurrent commits record the hints and marks that they add, and the removal then spares the
+//! affected entries. Commits that carry hints may overlap each other, and are blocked only while the removal
+//! writes its deletions. Commits without hints take no lock.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -75,7 +80,8 @@ pub struct HintStats {
     pub keys: u64,
     /// Approximate size of the hints.
     pub bytes: u64,
-    /// Lower bound on the missed timestamps; exact as of the last pass of [`crate::Store::expire_hints`].
+    /// Lower bound on the timestamps of the missed rows. Each pass of [`crate::Store::expire_hints`] resets
+    /// it to the exact minimum.
     pub oldest: Hlc,
     /// Lower bound on the sequence numbers of all future hints for this node.
     pub next_sequence: u64,
@@ -95,22 +101,22 @@ pub struct HintCounts {
     pub dropped: u64,
     /// Hints removed because of their age. Their slots are marked for repair.
     pub expired: u64,
-    /// Keys whose fallback rows were deleted after handoff to their owners.
+    /// Keys whose fallback rows were deleted after they were delivered to the keys' replicas.
     pub handed_off: u64,
 }
 
-/// The progress of a pass of [`crate::Store::expire_hints`].
+/// The progress of one pass over all hints, which takes several calls of [`crate::Store::expire_hints`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HintExpiryPass {
     /// Nodes that no longer own any slot. Their hints are removed regardless of age.
     departed: BTreeSet<u64>,
-    /// The key of the last hint examined; initially empty.
+    /// The engine key of the last hint examined; initially empty.
     after: Vec<u8>,
     /// The oldest missed timestamp seen for each target.
     oldest: BTreeMap<u64, Hlc>,
 }
 
-/// Appends the key of a hint.
+/// Appends the engine key of the hint for `target` and `key`.
 pub(crate) fn put_key(out: &mut Vec<u8>, target: u64, key: KeyRef<'_>) {
     out.extend_from_slice(&target.to_be_bytes());
     out.extend_from_slice(&key.prefix().to_be_bytes());
@@ -194,8 +200,8 @@ pub(crate) fn marks(engine: &dyn Engine) -> Result<Vec<(Slot, Hlc)>, StorageErro
 /// The in-memory index of one target's hints.
 #[derive(Debug, Default)]
 struct TargetIndex {
-    /// The oldest missed timestamp, by key hash; 0 if it is unknown because the store has been reopened
-    /// since.
+    /// For the hash of each hinted key, the oldest timestamp that the target missed. It is 0 (unknown) for a
+    /// hint that was loaded from disk, because the disk holds only the timestamp that was recorded last.
     keys: HashMap<u64, Hlc>,
     bytes: u64,
     oldest: Hlc,
@@ -275,8 +281,8 @@ impl HintIndex {
         })
     }
 
-    /// Adds a hint to `batch` if the limits allow it; otherwise marks the slot for repair. Returns whether a
-    /// hint was added.
+    /// Adds a hint to `batch`. Marks the slot for repair instead if hints for `target` are closed, or if the
+    /// hint is for a new key and the size limit has been reached. Returns whether a hint was added.
     pub(crate) fn stage(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed: Version) -> bool {
         let is_full = self.bytes.load(Ordering::Relaxed) >= self.bytes_max.load(Ordering::Relaxed);
         let is_accepted =
@@ -293,8 +299,8 @@ impl HintIndex {
         self.targets.lock().get(&target).is_some_and(|index| index.keys.contains_key(&hash))
     }
 
-    /// The oldest timestamp that `target` missed for the key with `hash`; 0 if there is no hint or the
-    /// timestamp is unknown.
+    /// The timestamp of the first (oldest) write that `target` missed for the key with `hash`; 0 if there is
+    /// no hint or the timestamp is unknown.
     pub(crate) fn first_missed(&self, target: u64, hash: u64) -> Hlc {
         let targets = self.targets.lock();
         targets.get(&target).and_then(|index| index.keys.get(&hash)).copied().unwrap_or_default()
@@ -305,8 +311,9 @@ impl HintIndex {
         self.targets.lock().values().any(|index| index.keys.contains_key(&hash))
     }
 
-    /// A commit that carries hints or repair marks must hold this guard from before its write until they are
-    /// recorded here.
+    /// Returns a guard that keeps removals from writing. A commit that carries hints or repair marks must
+    /// hold it from before its write until it has called [`HintIndex::record_stored`] and
+    /// [`HintIndex::record_repair_marks`].
     pub(crate) fn commit_guard(&self) -> RwLockReadGuard<'_, ()> {
         self.commit_lock.read()
     }
@@ -339,7 +346,7 @@ impl HintIndex {
         self.stored.fetch_add(hints.len() as u64, Ordering::Relaxed);
     }
 
-    /// Counts hints that were replaced by repair marks for lack of capacity.
+    /// Counts hints that [`HintIndex::stage`] replaced with repair marks.
     pub(crate) fn record_dropped(&self, hints: u64) {
         self.dropped.fetch_add(hints, Ordering::Relaxed);
     }
@@ -361,8 +368,8 @@ impl HintIndex {
         self.handed_off.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records the oldest timestamps found by a pass over all hints. Hints added during the pass are newer
-    /// than the pass.
+    /// Records the oldest timestamps found by a pass over all hints. The pass may have missed hints that were
+    /// added while it ran, but those are for recent writes, so they are not the oldest.
     pub(crate) fn record_oldest(&self, oldest: &BTreeMap<u64, Hlc>) {
         for (target, index) in self.targets.lock().iter_mut() {
             if let Some(&seen) = oldest.get(target) {
@@ -413,7 +420,8 @@ impl HintIndex {
 /// The hints and repair marks that were committed while a removal was reading.
 #[derive(Debug, Default)]
 pub(crate) struct ConcurrentCommits {
-    /// Hashes of the hinted keys; at most as many as the index holds.
+    /// Hashes of the hinted keys. The set needs no size limit of its own, because each hash is also in the
+    /// index, whose size is limited.
     hints: HashSet<u64>,
     marks: BTreeSet<Slot>,
 }
@@ -437,8 +445,9 @@ pub(crate) struct Removal<'a> {
 }
 
 impl Removal<'_> {
-    /// Calls `write` to remove the entries found, except those that were committed in the meantime. Commits
-    /// that carry hints are blocked during the call, so `write` must not read from or wait for the disk.
+    /// Calls `write`, which must delete the entries that the removal has found, except those that its
+    /// argument lists as committed in the meantime. Commits that carry hints are blocked during the call, so
+    /// `write` must not read from or wait for the disk.
     pub(crate) fn finish<T>(self, write: impl FnOnce(&ConcurrentCommits) -> T) -> T {
         let _exclusive = self.index.commit_lock.write();
         let concurrent = mem::take(&mut *self.index.concurrent_commits.lock()).unwrap_or_default();

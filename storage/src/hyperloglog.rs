@@ -9,8 +9,10 @@
 //! Encoding 0 (dense) packs 6 bits per register, starting at the lowest bit of the first byte. Encoding 1
 //! (sparse) is run-length encoded. Gyre reads both, writes the dense one, and never uses the cached count.
 //!
-//! Each process records its additions in its own cell, which is an element. The key's value is the
-//! register-wise maximum of these cells and of the string that the key held before.
+//! Each actor records its additions in its own cell, which holds a complete HyperLogLog (a *sketch*) and is
+//! stored like an element of a collection. The key's value is the register-wise maximum of these cells and of
+//! the string that the key held before. In this file, "register" means one of the 16,384 counters of a
+//! HyperLogLog, not the cell that holds a key's string.
 
 use crate::elements::{ElementId, ElementKind, Elements};
 
@@ -90,7 +92,8 @@ impl HyperLogLog {
         triples.iter().flat_map(|[a, b, c]| [a & 63, a >> 6 | b << 2 & 63, b >> 4 | c << 4 & 63, c >> 2])
     }
 
-    /// The merge of the key's string `value` with the cells in `elements`; `None` if there is neither.
+    /// Merges the key's string `value` with the sketches in `elements`. Returns `None` if the key has neither
+    /// a string nor a sketch.
     pub(crate) fn merged_string(value: Option<&[u8]>, elements: &Elements) -> Option<Vec<u8>> {
         let mut cells =
             elements.iter(ElementKind::Sketch, 0).filter_map(|cell| HyperLogLog::read(cell.value()).ok());
@@ -98,7 +101,8 @@ impl HyperLogLog {
             Some(value) => HyperLogLog::read(value),
             None => Ok(cells.next()?),
         };
-        // A string that is not a HyperLogLog takes precedence, as it does over counters.
+        // If the string is not a HyperLogLog, return it and ignore the sketches. (Counter cells are likewise
+        // ignored if the string is not an integer.)
         let Ok(mut merged) = first else { return value.map(<[u8]>::to_vec) };
         for cell in cells {
             merged.merge(&cell);
@@ -114,8 +118,8 @@ impl ElementId {
     }
 }
 
-/// Decodes the sparse encoding. `00nnnnnn` and `01nnnnnn nnnnnnnn`: n + 1 zeros. `1vvvvvnn`: n + 1 registers
-/// of value v + 1.
+/// Decodes the sparse encoding. The bit patterns `00nnnnnn` and `01nnnnnn nnnnnnnn` stand for n + 1 registers
+/// of value 0, and `1vvvvvnn` stands for n + 1 registers of value v + 1.
 fn read_sparse(body: &[u8]) -> Option<HyperLogLog> {
     let (mut decoded, mut index, mut bytes) = (HyperLogLog::default(), 0, body.iter().copied());
     while let Some(byte) = bytes.next() {

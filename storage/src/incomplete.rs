@@ -43,8 +43,9 @@ impl IncompleteSlots {
         Ok(incomplete)
     }
 
-    /// Fails if any of `slots` is incomplete. Call it after the read, because slots are declared incomplete
-    /// before rows disappear.
+    /// Fails if any of `slots` is incomplete. Call it after reading the slots, not before. A slot is declared
+    /// incomplete before its rows disappear, so a check after the read catches every read that has missed
+    /// rows.
     pub(crate) fn check(&self, mut slots: impl Iterator<Item = Slot>) -> Result<(), StorageError> {
         if self.is_nonempty.load(Ordering::Acquire) {
             let incomplete = self.slots.load();
@@ -59,7 +60,7 @@ impl IncompleteSlots {
         self.slots.load_full()
     }
 
-    /// Installs `slots`, which must already be persisted.
+    /// Replaces the in-memory set with `slots`. The caller persists the set separately, with [`put`].
     pub(crate) fn install(&self, slots: SlotSet) {
         let is_nonempty = !slots.is_empty();
         self.slots.store(Arc::new(slots));

@@ -9,12 +9,13 @@ pub const SLOTS: u16 = 16_384;
 
 /// The limit on the [`repeated_name_bytes`] of one commit.
 pub const REPEATED_NAME_BYTES_MAX: usize = 64 << 20;
-/// A key name up to this long adds less to a row than the row's fixed overhead, so it does not count as
-/// repeated.
+/// Only the bytes of a key name beyond this length count toward [`repeated_name_bytes`]. A shorter name adds
+/// less to a row than the row's fixed overhead.
 const SHORT_NAME_BYTES: usize = 64;
 
-/// The write amplification, in bytes, of storing `name` in each of `rows` rows. The storage key of every
-/// element contains the name of its collection, although a request or a message carries that name only once.
+/// The extra bytes that are written because the key name `name` is repeated in each of `rows` rows. On disk,
+/// the row key of every element contains the name of its collection, although a request or a message carries
+/// that name only once. So a small request with a long name could cause a huge write.
 pub fn repeated_name_bytes(name: &[u8], rows: usize) -> usize {
     name.len().saturating_sub(SHORT_NAME_BYTES).saturating_mul(rows)
 }
@@ -28,11 +29,12 @@ pub enum Projection<'a> {
     /// The whole record, however long it takes to load a large collection.
     #[default]
     Whole,
-    /// The whole record, if it is available without a slow load. Otherwise the read reports that, and the
-    /// caller may request less.
+    /// The whole record, unless the key is a large collection that must first be loaded from disk. In that
+    /// case the read reports that the record is not ready, and the caller may request only the elements that
+    /// it needs.
     WholeIfReady,
-    /// The elements with these [encoded IDs](crate::ElementId::put), and whether the key has other elements
-    /// of each kind.
+    /// The elements with these [encoded IDs](crate::ElementId::put), and, for each
+    /// [kind of element](crate::ElementKind), whether the key has further elements.
     Elements(&'a [u8]),
 }
 
@@ -47,7 +49,7 @@ pub struct KeyRef<'a> {
     /// The database number of `SELECT`; part of the row key, not of the slot.
     pub db: u8,
     pub key: &'a [u8],
-    /// The top 64 bits of the key's position: 14 bits of slot, then 50 bits of murmur3.
+    /// The key's position on the ring: 14 bits of slot, then the top 50 bits of the key's murmur3 hash.
     pub position: u64,
     /// The projection that a read of the key returns.
     pub projection: Projection<'a>,
@@ -75,7 +77,8 @@ impl<'a> KeyRef<'a> {
         (self.position >> 50) as Slot
     }
 
-    /// The first four bytes of the key's rows on disk: slot, then 18 bits of hash.
+    /// The *position prefix*: the top 32 bits of the position, which are the slot and 18 bits of hash. On
+    /// disk, the row key of each of the key's rows begins with these four bytes.
     pub fn prefix(&self) -> u32 {
         (self.position >> 32) as u32
     }
@@ -103,15 +106,16 @@ pub fn slot_of(key: &[u8]) -> Slot {
     crc16(hash_tag(key)) % SLOTS
 }
 
-/// The top 64 bits of `slot << 114 | murmur3_x64_128(key) >> 14`.
+/// The ring position of `key`: the top 64 bits of `slot << 114 | murmur3_x64_128(key) >> 14`.
 pub fn position(key: &[u8]) -> u64 {
     let slot = u64::from(slot_of(key)) << 50;
     slot | ((murmur3_128(key) >> 64) as u64 >> 14)
 }
 
-/// `murmur3_x64_128` with seed 0 (Appleby's reference), for key positions and vnode tokens.
+/// `murmur3_x64_128` with seed 0, as in Austin Appleby's reference implementation. Used for key positions and
+/// vnode tokens.
 pub fn murmur3_128(bytes: &[u8]) -> u128 {
-    // Reading from a slice cannot fail; the crate's signature is that of io::Read.
+    // The function returns a `Result` because it takes any `io::Read`, but reading from a slice cannot fail.
     murmur3::murmur3_x64_128(&mut Cursor::new(bytes), 0).unwrap_or_default()
 }
 

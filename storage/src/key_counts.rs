@@ -1,14 +1,17 @@
 //! Key counts: the number of live keys per slot and database, maintained without a read before a write.
 //!
-//! The row cache usually tells a commit the previous state of a key. The commit then applies the difference,
-//! and the counts stay exact. If the previous state is unknown (the entry was evicted), the commit assumes
-//! that the key already existed, and the slot is *inexact* until it is recounted. After a restart every slot
-//! is *uncounted*. Recounts are optimistic: the caller registers first ([`KeyCounts::begin_recount`]), and
-//! the result is discarded if the slot changed in the meantime.
+//! A commit usually finds the previous state of a key in the row cache. It then adjusts the counts by the
+//! difference between that state and the new one, and the counts stay exact. If the previous state is unknown
+//! (because the cache entry was evicted), the commit assumes that the key already existed, and the slot is
+//! *inexact* until it is recounted. After a restart every slot is *uncounted*. A recount scans a slot's keys
+//! without blocking writes: the caller first takes a snapshot of the slot's change counter
+//! ([`KeyCounts::begin_recount`]), and the result is discarded if the slot has changed by the end of the
+//! scan.
 //!
-//! Keys also expire without a write. Each slot is counted as of some time, and records the earliest and
-//! latest expiry among its keys. Between those two times the slot is also inexact. The expiry sweeper
-//! subtracts keys that have expired.
+//! Keys also expire without a write. So each slot's count is valid as of some time, and includes the earliest
+//! and the latest expiry among the slot's keys. Between these two expiries, it is unknown how many of the
+//! keys have expired, so the slot is inexact then too. The expiry sweeper subtracts expired keys from the
+//! counts as it processes them.
 
 use std::sync::Arc;
 
@@ -19,8 +22,8 @@ use crate::record::EffectiveExpiry;
 use crate::slots::{SlotRun, SlotSet};
 use crate::version::{Hlc, UnixMillis, Version};
 
-/// Maximum number of slots that [`KeyCounts::first_live_run`] returns at once. A page of keys rarely needs
-/// more.
+/// Maximum number of slots that [`KeyCounts::first_live_run`] returns at once. One page of a key listing,
+/// such as `SCAN`, rarely spans more slots.
 const LIVE_SLOTS_MAX: usize = 1_024;
 
 /// Statistics on the live keys of a database, or of a subset of its slots.
@@ -33,7 +36,8 @@ pub struct KeyCount {
     pub ttl_ms: u64,
 }
 
-/// A key's effective expiry before and after a write or a sweep.
+/// A key's [`EffectiveExpiry`], the time at which it ceases to exist, before and after a write or a visit of
+/// the expiry sweeper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ExpiryTransition {
     /// `None` if unknown.
@@ -42,7 +46,7 @@ pub(crate) struct ExpiryTransition {
 }
 
 impl ExpiryTransition {
-    /// The key is unchanged.
+    /// A transition that leaves the counts unchanged.
     pub(crate) const NONE: ExpiryTransition =
         ExpiryTransition { before: Some(EffectiveExpiry::ABSENT), after: EffectiveExpiry::ABSENT };
     /// The key may have changed in any way.
@@ -92,7 +96,8 @@ struct Counts {
     /// The flush versions, per database, that the counts reflect.
     flush_versions: Arc<Vec<Version>>,
     /// A superset of the slots whose count is inexact or includes expiring keys.
-    /// [`KeyCounts::slots_to_recount`] examines only these, and removes the others.
+    /// [`KeyCounts::slots_to_recount`] examines only these, and removes from the set any slot that it finds
+    /// to be exact and without expiring keys.
     candidates: SlotSet,
     /// The time at which the candidates were last examined. If the clock goes back, all slots are candidates
     /// again.
@@ -103,7 +108,7 @@ struct Counts {
 pub(crate) struct Recount(Vec<(Slot, u32)>);
 
 impl Recount {
-    /// Truncates the recount to the slots before `slot`, if given.
+    /// Removes `slot` and all later slots from the recount. Does nothing if `slot` is `None`.
     pub(crate) fn end_before(&mut self, slot: Option<Slot>) {
         self.0.retain(|(at, _)| slot.is_none_or(|slot| *at < slot));
     }
@@ -153,7 +158,8 @@ impl SlotCount {
         self.expiry_sum = self.expiry_sum.wrapping_sub(expiry);
     }
 
-    /// Whether some of the keys may have expired at `now`, but perhaps not all.
+    /// Whether `now` lies between the earliest and the latest expiry, so that it is unknown how many of the
+    /// keys have expired.
     fn is_inexact(&self, now: UnixMillis) -> bool {
         self.expiring > 0 && (self.earliest_expiry..self.latest_expiry).contains(&now.0)
     }
@@ -206,7 +212,9 @@ impl KeyCounts {
         counts.candidates = SlotSet::all();
     }
 
-    /// Applies `transitions`, which were computed under `flush_versions`.
+    /// Updates the counts for `transitions`. `flush_versions` are those that were in effect when the
+    /// transitions were computed. If a database has been flushed since, the previous state of its keys counts
+    /// as unknown.
     pub(crate) fn apply(
         &self,
         transitions: &[(Slot, u8, ExpiryTransition)],
@@ -228,8 +236,9 @@ impl KeyCounts {
         }
     }
 
-    /// Installs new flush versions. All commits that began before they took effect must have been applied.
-    /// `newest` is the highest timestamp of any row, read after that point.
+    /// Installs new flush versions, and resets the counts of the flushed databases. The caller must first
+    /// wait until every commit that began under the old flush versions has called [`KeyCounts::apply`].
+    /// `newest` is the highest timestamp of any row in the store, and must be read after that wait.
     pub(crate) fn apply_flush(&self, flush_versions: Arc<Vec<Version>>, newest: Hlc) {
         let mut counts = self.0.lock();
         let mut accuracy = Accuracy::Exact;
@@ -242,8 +251,9 @@ impl KeyCounts {
                 accuracy = Accuracy::Inexact;
             }
             match counts.databases.get_mut(db) {
-                // Zero the counts but keep the vector: an empty one would mean that the database has no keys,
-                // and those newer than the flush version remain to be counted.
+                // Zero the counts but keep the vector. An empty vector would mean that the database has no
+                // keys, but the keys that are newer than the flush version still exist, and must be
+                // recounted.
                 Some(slot_counts) if has_newer_rows => slot_counts.fill(SlotCount::default()),
                 Some(slot_counts) => slot_counts.clear(),
                 None => {}
@@ -261,7 +271,7 @@ impl KeyCounts {
         }
     }
 
-    /// Returns the slots among `slots` that are uncounted, and those whose count may be wrong.
+    /// Returns two subsets of `slots`: the uncounted slots and the inexact slots.
     pub(crate) fn slots_to_recount(&self, slots: &SlotSet, now: UnixMillis) -> (SlotSet, SlotSet) {
         let mut counts = self.0.lock();
         let (mut uncounted, mut inexact) = (SlotSet::default(), SlotSet::default());
@@ -288,9 +298,9 @@ impl KeyCounts {
         Recount(run.iter().map(|slot| (slot, changes(slot))).collect())
     }
 
-    /// Completes a recount of the keys that were live at `now` under `flush_versions`. All commits that the
-    /// recount may have seen must have been applied. Slots that changed since the recount began keep their
-    /// counts.
+    /// Stores the result of a recount, which counted the keys that were live at `now` and not deleted by
+    /// `flush_versions`. Every commit whose rows the recount may have read must already have called
+    /// [`KeyCounts::apply`]. Slots that have changed since the recount began keep their previous counts.
     pub(crate) fn finish_recount(
         &self,
         recount: &Recount,
@@ -313,7 +323,8 @@ impl KeyCounts {
         }
     }
 
-    /// The live keys of `slots` at `now`, by database. Uncounted slots are extrapolated from the others.
+    /// The live keys of `slots` at `now`, by database. The numbers for uncounted slots are extrapolated from
+    /// the counted slots.
     pub(crate) fn count(&self, slots: &SlotSet, now: UnixMillis) -> Vec<KeyCount> {
         let counts = self.0.lock();
         let is_counted = |slot: &Slot| {
@@ -371,7 +382,8 @@ impl Counts {
         state.record_change(if transition.before.is_some() { Accuracy::Exact } else { Accuracy::Inexact });
         let as_of = state.as_of;
         let Some(slot_count) = self.slot_count_mut(slot, db) else { return };
-        // Guess that a written key already existed, and that a deleted key existed if the slot has any key.
+        // If the previous state is unknown, guess that a written key already existed with the same expiry,
+        // and that a deleted key existed without an expiry, provided that the slot has such keys.
         let has_persistent_keys = slot_count.persistent > 0;
         let guess = if transition.after == EffectiveExpiry::ABSENT && has_persistent_keys {
             EffectiveExpiry::NEVER
@@ -387,8 +399,8 @@ impl Counts {
         }
     }
 
-    /// If the change counter of `slot` still equals `changes`, resets its counts to zero, marks it exact and
-    /// returns `true`.
+    /// If the change counter of `slot` still equals `changes`, marks the slot as exact, resets its counts to
+    /// zero and returns `true`. The caller then fills in the counts that the recount has found.
     fn finish_recount(&mut self, slot: Slot, changes: u32, as_of: UnixMillis) -> bool {
         let Some(state) = self.slots.get_mut(usize::from(slot)).filter(|state| state.changes == changes)
         else {
@@ -414,7 +426,8 @@ impl Counts {
         };
         let mut slot_counts =
             self.databases.iter().filter_map(|slot_counts| slot_counts.get(usize::from(slot)));
-        // A count as of a later time omits keys that are live now: the clock has been set back since.
+        // `now < as_of` means that the clock has been set back since the slot was counted. The count may then
+        // omit keys that had expired at `as_of` but are live at `now`.
         if now < as_of || slot_counts.any(|slot_count| slot_count.is_inexact(now)) {
             accuracy.min(Accuracy::Inexact)
         } else {

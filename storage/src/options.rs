@@ -18,7 +18,8 @@ pub enum FsyncPolicy {
 /// The memtable implementation, which holds rows until they are flushed to SST files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Memtable {
-    /// Gyre's own, bucketed by ring position (`storage/memtable`). Inserts take half the time.
+    /// Gyre's own memtable (`storage/memtable`), which sorts rows into buckets by ring position. An insert
+    /// takes half as long as in the skip list.
     #[default]
     Buckets,
     /// RocksDB's default, which needs no custom code.
@@ -32,19 +33,20 @@ pub struct StoreOptions {
     pub dir: PathBuf,
     /// When commits count as durable.
     pub fsync: FsyncPolicy,
-    /// Size at which the memtable is flushed to a file.
+    /// The amount of row data that is buffered in memtables before it is flushed to an SST file.
     pub memtable_bytes: usize,
     /// The memtable implementation.
     pub memtable: Memtable,
     /// Size of the cache for SST file blocks.
     pub block_cache_bytes: usize,
-    /// Size of the row cache; 0 disables it. The Bloom filter of keys takes an additional 1/32 of this.
+    /// Size of the row cache; 0 disables it. The key filter, a Bloom filter that tells which keys are absent,
+    /// takes an additional 1/32 of this size.
     pub row_cache_bytes: usize,
-    /// A collection with more elements, including tombstones, is large. If it is not cached, a read that
-    /// cannot wait reports that instead of loading it.
+    /// A collection is *large* if it has more elements than this, including tombstones. If a large collection
+    /// is not cached, a read that must not wait reports that the record is not ready, instead of loading it.
     pub large_elements: usize,
-    /// Approximate limit on the total size of hints. Further hints are dropped, and their slots are marked
-    /// for repair.
+    /// Approximate limit on the total size of hints. Beyond the limit, new hints are dropped, and their slots
+    /// are marked for repair.
     pub hint_bytes_max: u64,
     /// Maximum number of open SST files. The store opens only a few other files.
     pub open_tables_max: usize,

@@ -1,20 +1,21 @@
 //! GC watermarks: the timestamp up to which each slot's tombstones can be garbage collected.
 //!
 //! A tombstone must stay until every replica has it, or the deleted value can be resurrected. A slot's
-//! watermark is a timestamp up to which its replicas agree that all of them have every row
+//! watermark is a timestamp such that all its replicas are known to have every row up to that time
 //! ([`GcWatermark::hidden`]). A key is *dead* at the watermark if it was deleted or had expired by then
 //! ([`Record::is_dead_at`](crate::Record::is_dead_at)). Such a key is treated as if it had never existed.
 //! Replicas learn of the watermark at different times, so it advances in three phases. Each phase begins only
 //! after all replicas have completed the previous one:
 //!
-//! 1. `hidden`: Merkle trees omit dead keys, and reads report them as absent. An increment still writes a new
-//!    register, as on an expired key, because a replica that still sees the tombstone would discard a counter
-//!    that has no base register.
-//! 2. `counted`: all replicas hide the dead keys, so an increment writes a counter without a base register,
-//!    as on a new key.
-//! 3. `purged`: no node can still add to a counter on a dead register, and another anti-entropy session has
-//!    confirmed that all replicas have the earlier additions. The rows may be removed
-//!    ([`Store::purge`](crate::Store::purge)).
+//! 1. `hidden`: Merkle trees omit dead keys, and reads report them as absent. But some replica may not hide
+//!    the key yet, and would discard a counter cell that is not based on a register row at least as new as
+//!    the key's tombstone. So an increment of a dead key still writes a new register row, as it does for an
+//!    expired key.
+//! 2. `counted`: all replicas hide the dead keys, so counters can treat them as new keys: an increment writes
+//!    only a counter cell, without a register row as its base.
+//! 3. `purged`: no node can still write a counter cell that is based on the register row of a dead key, and a
+//!    further anti-entropy session has confirmed that all replicas have the counter cells written earlier.
+//!    The rows may be removed ([`Store::purge`](crate::Store::purge)).
 //!
 //! ```text
 //! "storage.purge.NNNNN" (slot) = hidden u64 BE | counted u64 BE | purged u64 BE      in the meta family
@@ -46,7 +47,8 @@ pub struct GcWatermark {
 }
 
 impl GcWatermark {
-    /// For each phase, the greater of the two timestamps, but at most that of the preceding phase.
+    /// Merges `self` with `other`. Each phase gets the greater of its two timestamps, capped at the timestamp
+    /// of the preceding phase.
     fn raised_to(self, other: GcWatermark) -> GcWatermark {
         let hidden = self.hidden.max(other.hidden);
         let counted = self.counted.max(other.counted).min(hidden);

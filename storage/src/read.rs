@@ -1,4 +1,7 @@
-//! Point reads: assembles a key's record from the newest row of each cell and the parts of a long string.
+//! Reads of a single key. A read assembles the key's record from the newest row of each cell.
+//!
+//! A *long* string, one of more than [`PART_BYTES`](crate::PART_BYTES), is not stored in its register row. It
+//! is split into *parts*, separate engine entries that follow the key's rows, and the read joins them again.
 
 pub(crate) mod large;
 pub(crate) mod miss_backoff;
@@ -18,25 +21,28 @@ use crate::version::Version;
 
 /// Maximum string length; no request can be longer.
 const STRING_BYTES_MAX: usize = u32::MAX as usize;
-/// Strings at least this long are read one at a time. Each reader gets its own copy, and the server can count
-/// that copy against its memory budget only once the read has returned.
+/// Strings at least this long are read one at a time. Each reader gets its own copy, which the server can
+/// charge to its memory budget only once the read has returned. So concurrent reads could exceed the budget
+/// by far.
 const EXCLUSIVE_READ_BYTES_MIN: usize = 16 << 20;
 const CELL_KIND_MISMATCH: &str = "a row's value does not match its cell type";
 
-/// Which string values a read returns. The others are left empty.
+/// Which string values a read returns. A string that is not returned appears in the record as an empty
+/// string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Strings {
-    /// Only strings that are the base of a counter.
+    /// No strings, except that of a key with counter cells, because the counter's value is computed from it.
     None,
     /// Strings that are stored inline in their row.
     Short,
-    /// Also strings that are stored in parts.
+    /// All strings, including long ones that are stored in parts.
     All,
 }
 
 /// Reads `key` from the engine. Returns `None` if the key has more than `elements_max` elements, including
-/// tombstones, or if a [`Tier::Memory`] read would need disk I/O. Assembling a long string is slow, so it
-/// counts as disk I/O. `assembly_lock` serializes reads of [`EXCLUSIVE_READ_BYTES_MIN`] or more.
+/// tombstones, or if a [`Tier::Memory`] read would need disk I/O. Assembling a long string is slow, so a
+/// [`Tier::Memory`] read returns `None` for such a string too. `assembly_lock` serializes the reads of
+/// strings of at least [`EXCLUSIVE_READ_BYTES_MIN`] bytes.
 pub(crate) fn read_key(
     engine: &dyn Engine,
     key: KeyRef<'_>,
@@ -74,20 +80,22 @@ pub(crate) fn read_key(
     Ok(Some(assembler))
 }
 
-/// The accumulated result of a walk over one key's rows. Per-actor cells come first. The register row follows
-/// and completes the record, unless its string is stored in the parts after it.
+/// The accumulated result of a walk over one key's rows. Sibling cells, counter cells and elements come
+/// first. The register row follows and completes the record, unless its string is stored in the parts after
+/// it.
 #[derive(Default)]
 pub(crate) struct RecordAssembler {
     cells: RecordBuilder<'static>,
     /// Number of sibling cells seen.
     sibling_cells: usize,
-    /// Number of elements seen, including tombstones but not those that were [omitted](large::ElementAction).
+    /// Number of elements seen, including tombstones. Excludes the elements that a scan of a large key
+    /// [chose to omit](large::ElementAction).
     elements: usize,
     partial: Option<PartialString>,
     complete: Option<Record>,
-    /// The length of the long string that the record lacks, or 0.
+    /// The length of the string if it is stored in parts and the parts were not read; otherwise 0.
     omitted_long_bytes: usize,
-    /// The length of the string, if it was omitted because the caller did not request it.
+    /// The length of the string, short or long, if it was omitted because of [`Strings::None`]; otherwise 0.
     pub(crate) omitted_bytes: usize,
 }
 
@@ -95,7 +103,8 @@ pub(crate) struct RecordAssembler {
 struct PartialString {
     version: Version,
     next_part: u32,
-    /// The buffer, allocated at the record's final length. `filled` bytes of it are written.
+    /// The buffer for the encoded record, allocated at its final length. The first `filled` bytes have been
+    /// written.
     record: Arc<[u8]>,
     filled: usize,
     elements: Option<Arc<Collection>>,
@@ -128,7 +137,8 @@ impl RecordAssembler {
             (Cell::Register, body) => {
                 let register = Register::new(key.version, value.expiry, body);
                 let mut register = register.ok_or_else(|| StorageError::corrupt(CELL_KIND_MISMATCH))?;
-                // A string that was copied into chunks is read from the chunks.
+                // An in-place update such as `SETRANGE` copies a string into *chunks*, which are stored as
+                // elements. The value in the register row is then obsolete, and is not read.
                 let is_in_chunks = self.cells.is_rewritten_since(key.version);
                 if is_in_chunks || strings == Strings::None && !self.cells.has_counters() {
                     let bytes = register.value.map_or(0, <[u8]>::len) + value.parts_bytes;
@@ -170,7 +180,8 @@ impl RecordAssembler {
         Ok(Advance::NextCell)
     }
 
-    /// Whether the register row and its string have been read. Only older versions follow.
+    /// Whether the register row and its string have been read. The key's remaining entries are then older
+    /// versions, which the record does not need.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete.is_some()
     }
@@ -208,7 +219,8 @@ impl RecordAssembler {
 }
 
 impl PartialString {
-    /// Begins assembling `record`, whose encoding still lacks the final string of `length` bytes.
+    /// Begins assembling `record`. Its encoding must end with a string of `length` bytes, which is still
+    /// missing.
     fn begin(record: &Record, version: Version, length: usize) -> Result<PartialString, StorageError> {
         let head = record.head();
         if length > STRING_BYTES_MAX {
@@ -240,7 +252,7 @@ impl PartialString {
     /// Returns `false` if `bytes` does not fit.
     fn append(&mut self, bytes: &[u8]) -> bool {
         let end = self.filled + bytes.len();
-        // The buffer is not shared yet.
+        // `Arc::get_mut` succeeds, because the buffer is not shared yet.
         let target = Arc::get_mut(&mut self.record).and_then(|record| record.get_mut(self.filled..end));
         self.filled = end;
         target.map(|target| target.copy_from_slice(bytes)).is_some()

@@ -10,11 +10,11 @@
 //! [sibling cells, see record/siblings.rs]
 //! value bytes to the end
 //! ```
-//! A collection's elements are held separately ([`Elements`]), because they are numerous and change
-//! individually.
+//! This encoding is called the record's *head*. A collection's elements are held separately ([`Elements`]),
+//! because they are numerous and change individually.
 //!
-//! All integers are little-endian. A tombstone with an expiry is a *swept* row: its value expired and was
-//! freed. It keeps the version and the expiry of the original row.
+//! All integers are little-endian. A tombstone with an expiry is a *swept* row: its value has expired, and
+//! the expiry sweeper has freed it. Such a row keeps the version and the expiry of the original row.
 
 use std::sync::{Arc, OnceLock};
 
@@ -43,7 +43,8 @@ const REGISTER: u8 = 1;
 const TOMBSTONE: u8 = 2;
 const EXPIRY: u8 = 4;
 const SIBLINGS: u8 = 8;
-/// Never combined with other flags: marks the encoding of a record with elements.
+/// The first byte of an encoded record with elements, whose format is described in `record/elements.rs`. It
+/// is never combined with other flags.
 const ELEMENTS: u8 = 64;
 const ENCODING_SHIFT: u32 = 4;
 const HEADER_BYTES: usize = 3;
@@ -58,17 +59,20 @@ pub struct Record {
     elements: Option<Arc<Collection>>,
 }
 
-/// The elements of a record.
+/// The elements of a record, with cached values that are derived from them. Besides the elements of a Redis
+/// collection, these can be pieces of a string: the *chunks* of a long string that was modified in place, or
+/// each actor's additions to a HyperLogLog.
 #[derive(Default)]
 pub(crate) struct Collection {
     elements: Elements,
     /// The encoded record, computed on first use.
     encoded: OnceLock<Vec<u8>>,
-    /// The string assembled from the elements and the register, computed when first needed in full.
+    /// The string assembled from the register and the chunks or HyperLogLog additions. It is computed when a
+    /// reader first needs the whole string.
     string: OnceLock<Option<Vec<u8>>>,
 }
 
-/// A collection is cloned in order to be modified, so the cached encodings are not copied.
+/// A collection is cloned in order to be modified, so the cached encoding and string are not copied.
 impl Clone for Collection {
     fn clone(&self) -> Collection {
         Collection::from(self.elements.clone())
@@ -82,7 +86,7 @@ impl From<Elements> for Collection {
 }
 
 impl Collection {
-    /// Mutable access to the elements. Invalidates the cached encodings.
+    /// Mutable access to the elements. Invalidates the cached encoding and string.
     pub(crate) fn elements_mut(&mut self) -> &mut Elements {
         (self.encoded, self.string) = (OnceLock::new(), OnceLock::new());
         &mut self.elements
@@ -124,7 +128,7 @@ pub struct Register<'a> {
     pub expiry: Option<UnixMillis>,
     /// The value, or `None` for a tombstone.
     pub value: Option<&'a [u8]>,
-    /// The string's encoding, if it cannot be inferred from the bytes.
+    /// The encoding that `OBJECT ENCODING` reports for the string, if it cannot be inferred from the bytes.
     pub encoding: Option<StringEncoding>,
 }
 
@@ -145,8 +149,8 @@ impl<'a> Register<'a> {
         Some(Register { version, expiry, value, encoding })
     }
 
-    /// Whether the row has expired at `now`, or was swept because it had expired by the sweeping node's
-    /// clock.
+    /// Whether the row has expired at `now`. A swept row always counts as expired, even if `now` is behind
+    /// the clock of the node that swept it.
     pub fn is_expired(&self, now: UnixMillis) -> bool {
         self.is_swept() || self.expiry.is_some_and(|at| at <= now)
     }
@@ -156,11 +160,12 @@ impl<'a> Register<'a> {
         self.expiry.is_some() && self.value.is_none()
     }
 
-    /// Whether `other` wins the merge: it is newer, or it is the unswept form of this row.
+    /// Whether `other` wins the merge: it is newer, or it is the same row and still has the value that was
+    /// swept from `self`.
     ///
     /// Preferring the value to its swept tombstone is deliberate. Readers see no difference, because the
-    /// value has expired. But if a wrong clock caused the row to be swept too early, any repair restores the
-    /// value.
+    /// value has expired. But if a wrong clock caused the row to be swept too early, merging it with the row
+    /// of a replica that still has the value restores the value.
     pub(crate) fn is_superseded_by(&self, other: &Register<'_>) -> bool {
         self.version < other.version
             || self.version == other.version && self.is_swept() && other.value.is_some()
@@ -226,7 +231,8 @@ impl Record {
         self.head.as_ref().and_then(|shared| shared.bytes.get(shared.start..)).unwrap_or_default()
     }
 
-    /// The key's elements, if any were written since the key was last replaced. A live string hides them.
+    /// The key's elements, if any were written after its register row. If the key also has a live string,
+    /// clients see the string and not the collection.
     pub fn elements(&self) -> Option<&Elements> {
         self.elements.as_ref().map(|collection| &collection.elements)
     }
@@ -242,7 +248,7 @@ impl Record {
         self.with_elements(retained)
     }
 
-    /// Applies `projection`.
+    /// Reduces the record to the elements that `projection` requests.
     #[must_use]
     pub(crate) fn project(self, projection: Projection<'_>) -> Record {
         match (projection, self.elements()) {
@@ -274,7 +280,8 @@ impl Record {
         Record { head: self.head, elements }
     }
 
-    /// Wraps a record that this crate encoded into `bytes` from `start` on; absent if that range is empty.
+    /// Wraps the encoded record in `bytes[start..]` without validating it, so this crate must have encoded
+    /// it. Returns [`Record::ABSENT`] if that range is empty.
     pub(crate) fn from_shared(bytes: &Arc<[u8]>, start: usize) -> Record {
         if start >= bytes.len() {
             return Record::ABSENT;
@@ -352,7 +359,7 @@ impl Record {
         self.counter_count() > 0
     }
 
-    /// Whether the record has neither per-actor cells nor elements, which is the common case.
+    /// Whether the record has no counter cells, sibling cells or elements, which is the common case.
     pub fn is_register_only(&self) -> bool {
         !self.has_counters() && !self.has_sibling_cells() && self.elements.is_none()
     }
@@ -365,9 +372,9 @@ impl Record {
     }
 
     /// A 64-bit digest of the newest version of each cell. Replicas with equal digests return the same
-    /// record. Values are not hashed, because a version identifies its row. Counter cells that the register
-    /// has permanently superseded are excluded, because a replica that cached the register without a read may
-    /// not know them.
+    /// record. Values are not hashed, because a version identifies its row. Counter cells whose base is older
+    /// than the register are excluded. They can never count again, and a replica's cached record may lack
+    /// them, because a write puts its register row in the row cache without reading the key's other cells.
     pub fn digest(&self) -> u64 {
         let base = self.base();
         let digest = self
@@ -376,7 +383,7 @@ impl Record {
             .fold(mix(mix(0, base.hlc.0), base.node), |digest, cell| {
                 mix(mix(mix(digest, cell.actor), cell.version.hlc.0), cell.version.node)
             });
-        // Complement the actor to distinguish its sibling cell from its counter cell.
+        // Invert the bits of the actor ID, to distinguish the actor's sibling cell from its counter cell.
         let digest = self.sibling_cells().fold(digest, |digest, cell| {
             mix(mix(mix(digest, !cell.actor), cell.version.hlc.0), cell.version.node)
         });
@@ -387,12 +394,13 @@ impl Record {
         }
     }
 
-    /// A 64-bit digest of the state that replicas must agree on under `flush_version`: [`Record::digest`]
-    /// plus the expiry. `None` if no row remains, so that the key is equivalent to an absent one.
+    /// A 64-bit digest of the state that replicas must agree on: [`Record::digest`] plus the expiry, after
+    /// the rows that `flush_version` deletes have been dropped. `None` if no row remains, so that the key is
+    /// equivalent to an absent one.
     ///
     /// An expired value and its swept tombstone, which has the same version and expiry, have the same digest.
-    /// Counter cells that the register has superseded do not affect the digest, and do not make the key
-    /// present.
+    /// Counter cells that the register has superseded do not affect the digest, and do not count as remaining
+    /// rows.
     pub fn state_digest(&self, flush_version: Version) -> Option<u64> {
         let record = self.apply_flush_version(flush_version);
         let base = record.base();
@@ -406,7 +414,8 @@ impl Record {
     }
 
     /// The union of two records of one key: the newest row of each cell. Commutative, associative and
-    /// idempotent. A row wins over its swept form.
+    /// idempotent. If one record has a row with its value and the other has the same row swept, the result
+    /// has the value.
     pub fn merge(&self, other: &Record) -> Record {
         if other.is_absent() || self == other {
             return self.clone();
@@ -425,7 +434,7 @@ impl Record {
         builder.build()
     }
 
-    /// Merges `row` into the record. Elements are updated in place unless they are shared.
+    /// Merges `row` into the record. Elements are updated in place, unless a clone of the record shares them.
     pub fn add(&mut self, row: &Row<'_>) {
         let base = self.base();
         if let (Cell::Patch | Cell::Element { .. }, Some(collection)) = (row.cell, &mut self.elements) {

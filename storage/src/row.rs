@@ -5,7 +5,8 @@ use crate::key::{KeyRef, repeated_name_bytes};
 use crate::siblings::SiblingSet;
 use crate::version::{UnixMillis, Version};
 
-/// A process switches to a new actor ID (*rotates* it) by adding this to the current one. The lower 48 bits
+/// A process can switch to a new actor ID without restarting, so that its later writes start new cells. It
+/// does so (*rotates* the ID) by adding this constant to its current ID. The lower 48 bits stay the same, and
 /// identify the process.
 pub const ACTOR_ROTATION: u64 = 1 << 48;
 
@@ -31,8 +32,9 @@ pub enum Cell {
     },
     /// An element of a collection.
     Element { id: ElementId },
-    /// An element patch: several elements updated atomically, as they are sent between nodes. A store keeps
-    /// each element in its own cell.
+    /// Not a real cell, but an *element patch*: a row that bundles updates of several elements, so that they
+    /// are sent between nodes and applied as one unit. A store unpacks it, and keeps each element in its own
+    /// cell.
     Patch,
 }
 
@@ -45,7 +47,7 @@ pub const EMBSTR_BYTES_MAX: usize = 44;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum StringEncoding {
-    /// Text, even if it is an integer: the result of a floating-point increment.
+    /// Not `int`, even if the string is an integer, because it is the result of `INCRBYFLOAT`.
     Text = 1,
     /// `raw` even though it is short, because it was modified in place.
     Raw = 2,
@@ -88,7 +90,8 @@ pub enum Body<'a> {
         /// The register version that the set is based on; at most the row's own version. A set on a newer
         /// base supersedes it.
         base: Version,
-        /// The encoded [`crate::siblings::SiblingSet`]. Each row of the cell descends from those before it.
+        /// The encoded [`crate::siblings::SiblingSet`]. It reflects every write that the earlier rows of the
+        /// same cell reflect.
         set: &'a [u8],
     },
 }
@@ -134,15 +137,17 @@ impl<'a> Row<'a> {
 
     /// The [`repeated_name_bytes`] of a patch's element rows; 0 for other rows.
     pub fn repeated_name_bytes(&self) -> usize {
-        // Most names are short, and their patches need not be parsed.
+        // Most key names are so short that the result is 0 for any number of rows, so the patch need not be
+        // parsed.
         match repeated_name_bytes(self.key.key, 1) {
             0 => 0,
             _ => repeated_name_bytes(self.key.key, self.patched_rows().len()),
         }
     }
 
-    /// The time at which the row is due for the expiry sweeper: the expiry of its value, or of its earliest
-    /// unswept sibling. `None` if there is nothing to sweep.
+    /// The time at which the expiry sweeper must process the row: the expiry of its value, or the earliest
+    /// expiry among its siblings whose values have not been freed yet. `None` if the row has nothing that can
+    /// expire.
     pub(crate) fn due_at(&self) -> Option<UnixMillis> {
         match self.body {
             // This row holds a collection's expiry.

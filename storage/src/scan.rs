@@ -1,4 +1,8 @@
 //! Range scans over the keys of the ring.
+//!
+//! Ranges are given in *position prefixes*: the top 32 bits of a key's ring position, with which its row keys
+//! begin. Several keys can have the same prefix. A scan returns its results in pages, and a page always ends
+//! between two prefixes, so that a prefix is enough to say where the next page begins.
 
 use crate::elements::ElementKind;
 use crate::encode::{RowKey, decode_row_key, decode_row_value};
@@ -17,6 +21,7 @@ use crate::visibility::Visibility;
 /// One past the last position prefix.
 pub const PREFIX_END: u64 = 1 << 32;
 
+/// One page of a scan that returns records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanPage {
     /// Database, key and record of every key found, in row key order. Includes tombstones and expired keys.
@@ -36,6 +41,7 @@ pub struct LiveKey {
     pub kind: Option<ElementKind>,
 }
 
+/// One page of a scan that returns only live keys, without their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeysPage {
     /// The keys, ordered by position prefix, length and name.
@@ -44,7 +50,7 @@ pub struct KeysPage {
     pub next: Option<u64>,
 }
 
-/// Page limits. Once one is reached, the page ends at the next prefix boundary.
+/// Limits on a page. Once a limit is reached, the page ends after the last key with the current prefix.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     /// Maximum number of live keys.
@@ -55,7 +61,7 @@ pub(crate) struct Limits {
     pub(crate) scanned: usize,
 }
 
-/// The range to scan.
+/// The range to scan, and the data to read for each key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScanSpec<'a> {
     /// Only this database; all if `None`.
@@ -67,8 +73,9 @@ pub(crate) struct ScanSpec<'a> {
     pub(crate) detail: Detail<'a>,
 }
 
-/// The data to read for each key. All variants except `Values` and `Versions` use bounded memory, regardless
-/// of the number of elements.
+/// The data to read for each key. A key's [effective expiry](crate::record::EffectiveExpiry) is the time at
+/// which it ceases to exist. All variants except `Values` and `Versions` use bounded memory, regardless of
+/// the number of elements.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Detail<'a> {
     /// The whole record.
@@ -80,12 +87,14 @@ pub(crate) enum Detail<'a> {
     /// The effective expiry, and one element tombstone at or below this timestamp, if there is any. Ignores
     /// flush versions.
     Tombstone(&'a Visibility, Hlc),
-    /// The effective expiry. The read time is also independent of the number of elements.
+    /// Only the effective expiry. Like the memory, the time that this takes does not depend on the number of
+    /// elements.
     Expiry(&'a Visibility),
 }
 
 impl Detail<'_> {
-    /// A key with more elements than this is [read separately](Detail::read_large).
+    /// The maximum number of elements that the scan holds in memory. A key with more elements is
+    /// [read separately](Detail::read_large).
     fn elements_max(self) -> usize {
         match self {
             Detail::Values | Detail::Versions => usize::MAX,
@@ -108,8 +117,9 @@ impl Detail<'_> {
     }
 }
 
-/// One page of `range`. It ends at a prefix boundary once `keys_max` keys (of any database, including dead
-/// ones) or `bytes_max` bytes were scanned. Always makes progress.
+/// Scans one page of the range in `spec`. The page ends at the next change of prefix once `keys_max` keys (of
+/// any database, including deleted and expired keys) or `bytes_max` bytes have been scanned. At least one key
+/// is scanned, however low the limits are.
 pub(crate) fn page(
     engine: &dyn Engine,
     flush_versions: &FlushVersions,
@@ -133,8 +143,8 @@ pub(crate) fn page(
     Ok(page)
 }
 
-/// Appends the keys of `range` that are live at `now` under `visibility` to `page`, until a limit is reached.
-/// Returns the remaining limits.
+/// Appends to `page` the keys in the range of `spec` that are live at `now` and that `visibility` does not
+/// hide, until a limit is reached. Returns the limits for a further call that appends to the same page.
 pub(crate) fn live_keys(
     engine: &dyn Engine,
     visibility: &Visibility,
@@ -164,15 +174,16 @@ pub(crate) fn live_keys(
     Ok(Limits { bytes, scanned, ..limits })
 }
 
-/// A key visited by [`for_each_key`]. Carries a record only if the key was wanted.
+/// A key visited by [`for_each_key`]. Carries a record only if the key is in the requested database and
+/// passes the `is_wanted` filter.
 pub(crate) struct ScannedKey<'a> {
     pub(crate) slot: Slot,
-    /// Database, key and record. The key is not hashed, because scans and counts visit many keys and need no
-    /// hash.
+    /// Database, key and record. The key is not a [`KeyRef`], because creating one hashes the key, and scans
+    /// visit many keys without needing their hashes.
     pub(crate) entry: Option<(u8, &'a [u8], Record)>,
-    /// Number of the key's sibling cells, including those that its record drops.
+    /// Number of the key's sibling cells on disk, including superseded ones that are not in its record.
     pub(crate) sibling_cells: usize,
-    /// Number of the key's elements, including those that its record drops.
+    /// Number of the key's elements on disk, including superseded ones that are not in its record.
     pub(crate) elements: usize,
     /// Length of the string that was omitted from the record.
     pub(crate) omitted_bytes: usize,
@@ -182,8 +193,9 @@ pub(crate) struct ScannedKey<'a> {
     pub(crate) keys_scanned: usize,
 }
 
-/// Visits every key of `range`, with its record if `wanted` returns `true` for it. Once `visit` returns
-/// `false`, stops at the end of the current prefix and returns the next prefix.
+/// Visits every key in the range of `spec`, with its record if `is_wanted` returns `true` for its database
+/// and name. Once `visit` returns `false`, stops at the end of the current prefix and returns the next
+/// prefix.
 pub(crate) fn for_each_key(
     engine: &dyn Engine,
     range: ScanSpec<'_>,
@@ -220,10 +232,12 @@ struct Walker<'a> {
 
 /// The key whose rows are being scanned.
 struct CurrentKey {
-    /// The common prefix of its row keys.
+    /// The bytes with which all its row keys begin: position prefix, database, key length and key name.
     key_prefix: Vec<u8>,
+    /// The position prefix.
     prefix: u32,
     db: u8,
+    /// The offset of the key name in `key_prefix`.
     key_at: usize,
     assembler: Option<RecordAssembler>,
     is_large: bool,
@@ -270,7 +284,7 @@ impl Walker<'_> {
         let Some(current) = self.current.as_mut().filter(is_unread) else { return Ok(None) };
         let key = KeyRef::new(current.db, current.key_prefix.get(current.key_at..).unwrap_or_default());
         (current.assembler, current.is_large) = (Some(detail.read_large(engine, key)?), true);
-        // Greater than every cell kind.
+        // `0xff` is greater than every cell kind, so the walk resumes after all rows of this key.
         Ok(Some([&current.key_prefix[..], &[0xff]].concat()))
     }
 

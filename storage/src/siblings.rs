@@ -1,24 +1,27 @@
 //! Dotted version vector sets: a key's concurrent values, together with its causal history.
 //!
-//! After Preguiça, Baquero, Almeida, Fonte and Gonçalves, *Dotted Version Vectors: Logical Clocks for
-//! Optimistic Replication* (2010) and *Brief Announcement: Efficient Causality Tracking …* (2012), in the
-//! compact form of Almeida et al., *Scalable and Accurate Causality Tracking for Eventually Consistent
+//! The design follows Preguiça, Baquero, Almeida, Fonte and Gonçalves, *Dotted Version Vectors: Logical
+//! Clocks for Optimistic Replication* (2010) and *Brief Announcement: Efficient Causality Tracking …* (2012),
+//! in the compact form of Almeida et al., *Scalable and Accurate Causality Tracking for Eventually Consistent
 //! Stores* (2014), section 5.
 //!
-//! Every write is an event of one *actor*, and is identified by a *dot*. A *version vector* gives, for each
-//! actor, the event up to which all were seen. A set consists of a version vector and the *siblings*: the
-//! values whose dots it covers and that have not been replaced. A client that writes with the context of its
-//! read (also a version vector) replaces exactly the values that it read. Two clients that write concurrently
-//! through one actor do not replace each other's values.
+//! Every write is a numbered *event* of one *actor*, and is identified by a *dot*: the pair of actor and
+//! event number. A *version vector* gives, for each actor, the number up to which all its events have been
+//! seen. The vector is said to *cover* the dots of those events. A sibling set consists of a version vector
+//! and the *siblings*: the values whose dots the vector covers and that have not been replaced. A client that
+//! writes with the context of its read (also a version vector) replaces exactly the values that it read. Two
+//! clients that write concurrently through one actor do not replace each other's values.
 //!
-//! Deviations:
-//! - Events are timestamps with gaps, where the papers count 1, 2, 3. Nothing relies on consecutive numbers:
-//!   a vector that covers an actor's event *n* covers all its earlier events, because each write of an actor
-//!   descends from all its previous ones. So each sibling stores its dot instead of deriving it from its
-//!   position, which costs two bytes for an actor's newest sibling. Siblings also have an order that all
-//!   replicas agree on, and commands without a context see the newest.
-//! - Siblings may expire. A *swept* sibling loses its value and keeps everything else.
-//! - A value written without a context (by SET) is not in the set. It is an event of the reserved actor
+//! Differences from the papers:
+//! - Event numbers are timestamps, which have gaps, whereas the papers count 1, 2, 3. Nothing relies on
+//!   consecutive numbers: a vector that covers an actor's event *n* covers all its earlier events, because an
+//!   actor has seen all its own previous writes. Because of the gaps, a sibling's dot cannot be derived from
+//!   its position in the set, so each sibling stores its dot. That takes two bytes for an actor's newest
+//!   sibling. Timestamps also give siblings an order that all replicas agree on, and commands without a
+//!   context, such as `GET`, see the newest sibling.
+//! - Siblings may expire. The expiry sweeper then frees the value. Such a *swept* sibling keeps its dot and
+//!   its expiry.
+//! - A value written without a context (by `SET`) is not in the set. It is an event of the reserved actor
 //!   [`PLAIN`], so that a context can cover it.
 
 use crate::version::UnixMillis;
@@ -51,7 +54,8 @@ pub struct Dot {
     pub actor: u64,
 }
 
-/// For each actor, the event up to which all its events were seen.
+/// For each actor, the event up to which all its events have been seen. Holds pairs of actor and event, by
+/// ascending actor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VersionVector(Vec<(u64, u64)>);
 
@@ -105,7 +109,7 @@ impl VersionVector {
         self.0.iter().map(|&(actor, event)| Dot { event, actor })
     }
 
-    /// The last event seen of `actor`, 0 if none.
+    /// The last event of `actor` that has been seen; 0 if there is none.
     pub fn of(&self, actor: u64) -> u64 {
         self.0
             .binary_search_by_key(&actor, |entry| entry.0)
@@ -149,8 +153,8 @@ impl VersionVector {
         other.iter().for_each(|dot| self.observe(dot));
     }
 
-    /// Keeps only the actors that satisfy `keep`. This is safe for the vector itself, which then merely
-    /// covers fewer events.
+    /// Keeps only the actors that satisfy `keep`. The result is a valid vector that covers fewer events. If
+    /// the vector belongs to a [`SiblingSet`], see [`SiblingSet::prune_other_actors`] for when that is safe.
     pub fn retain(&mut self, mut keep: impl FnMut(u64) -> bool) {
         self.0.retain(|entry| keep(entry.0));
     }
@@ -177,7 +181,8 @@ impl<'a> SiblingSet<'a> {
     }
 
     /// Merges two replicas' sets: a value stays if both hold it, or if one holds it and the other has not
-    /// seen it. Commutative, associative and idempotent. A value wins over its swept form.
+    /// seen it. Commutative, associative and idempotent. If only one of the sets has swept a sibling, the
+    /// result has the sibling's value.
     pub fn join(&self, other: &SiblingSet<'a>) -> SiblingSet<'a> {
         let surviving = |sibling: &Sibling<'a>| match other.find(sibling.dot) {
             Some(theirs) if sibling.is_swept => Some(*theirs),
@@ -220,8 +225,8 @@ impl<'a> SiblingSet<'a> {
     }
 
     /// Frees the values that have expired at `now`. Their dots and expiries and the version vector are
-    /// unchanged, so causality and digests are too. Returns the number of bytes freed, or `None` if no value
-    /// was due.
+    /// unchanged, so sweeping affects neither the causal history nor any digest. Returns the number of bytes
+    /// freed, or `None` if there was no expired value to free.
     pub(crate) fn sweep(&mut self, now: UnixMillis) -> Option<usize> {
         let mut freed = None;
         let is_due = |sibling: &&mut Sibling<'a>| !sibling.is_swept && !sibling.is_live(now);
@@ -250,9 +255,10 @@ impl<'a> SiblingSet<'a> {
         self.siblings.insert(at, sibling);
     }
 
-    /// Prunes the actors that have no sibling, except `actor`. Safe only if the set is based on a new
-    /// register version, on which none of those actors can have written; otherwise a replaced value could be
-    /// resurrected.
+    /// Removes from the version vector the actors that have no sibling, except `actor`. This is safe only if
+    /// the set is given a new base version, on which none of the removed actors can have written. Otherwise a
+    /// join with an older set could resurrect a replaced value, because the vector would no longer show that
+    /// the value has been seen.
     pub fn prune_other_actors(&mut self, actor: u64) {
         let siblings = &self.siblings;
         self.seen.retain(|seen| seen == actor || siblings.iter().any(|sibling| sibling.dot.actor == seen));

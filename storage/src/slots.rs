@@ -3,13 +3,14 @@
 use crate::key::{SLOTS, Slot};
 use crate::tree::PrefixRange;
 
-/// Number of position prefixes per slot: a prefix is 14 bits of slot and 18 bits of hash.
+/// Number of position prefixes per slot. A *position prefix* is the top 32 bits of a key's ring position: 14
+/// bits of slot and 18 bits of hash.
 const SLOT_PREFIXES: u64 = 1 << 18;
 const WORDS: usize = SLOTS as usize / 64;
 /// Length of an encoded set.
 const BYTES: usize = WORDS * size_of::<u64>();
 
-/// A contiguous, inclusive range of slots.
+/// A *run*: a contiguous, inclusive range of slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SlotRun {
     pub first: Slot,
@@ -43,7 +44,7 @@ impl SlotRun {
     }
 }
 
-/// A set of slots, 2 KiB.
+/// A set of slots, stored as a bitmap of 2 KiB.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SlotSet(Box<[u64; WORDS]>);
 
@@ -82,7 +83,7 @@ impl SlotSet {
         Some(set)
     }
 
-    /// One bit per slot, lowest first.
+    /// Encodes the set as one bit per slot, lowest slot first.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(BYTES);
         self.0.iter().for_each(|word| bytes.extend_from_slice(&word.to_le_bytes()));
@@ -151,7 +152,8 @@ impl SlotSet {
         std::iter::successors(self.find(first, true), |&slot| self.find(slot + 1, true))
     }
 
-    /// The first slot from `first` on that is in the set (`is_member`) or not in it.
+    /// The first slot from `first` on that is in the set if `is_member` is true, or that is not in the set if
+    /// it is false.
     #[inline]
     fn find(&self, first: Slot, is_member: bool) -> Option<Slot> {
         let flip = if is_member { 0 } else { u64::MAX };

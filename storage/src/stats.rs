@@ -3,18 +3,18 @@
 use crate::disk_space::DiskStats;
 use crate::tree::TreeStats;
 
-/// Counters and gauges of an engine. Counters start at zero when the store is opened.
+/// Counters and gauges of a storage engine, such as RocksDB. Counters start at zero when the store is opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineStats {
     /// Estimated number of rows, including old versions.
     pub rows_estimated: u64,
     pub memtable_bytes: u64,
-    /// Bytes in live table files.
+    /// Total size of the table (SST) files that are in use.
     pub table_bytes: u64,
     pub block_cache_bytes: u64,
     /// Bytes of indexes and filters outside the block cache.
     pub table_readers_bytes: u64,
-    /// Table files at each level, from level 0 down.
+    /// Number of table files at each level of the LSM tree, beginning with level 0.
     pub files_at_level: Vec<u64>,
     /// Estimated bytes that compactions still have to rewrite.
     pub compaction_pending_bytes: u64,
@@ -24,32 +24,35 @@ pub struct EngineStats {
     pub delayed_write_rate: u64,
     /// Whether the engine has stopped accepting writes until compaction catches up.
     pub write_stopped: bool,
-    /// Errors of flushes and compactions.
+    /// Number of errors in memtable flushes and compactions.
     pub background_errors: u64,
 }
 
 /// Statistics on disk corruption (checksum mismatches).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CorruptionStats {
-    /// Number of reads and writes that failed because they, or a compaction, hit corruption.
+    /// Number of reads and writes that failed because of corruption, whether the operation itself or a
+    /// compaction found it.
     pub errors: u64,
     /// Whether the store needs to be [salvaged](crate::Store::salvage).
     pub needs_salvage: bool,
     /// Number of completed salvages.
     pub salvages: u64,
-    /// Number of slots that may have lost rows. They serve no replica reads until anti-entropy has completed.
+    /// Number of slots that may have lost rows. The node serves no replica reads for these slots until
+    /// anti-entropy has restored the rows.
     pub incomplete_slots: u64,
 }
 
 /// Counters and gauges of a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
-    /// Batches committed; a long value takes several.
+    /// Number of batches written to the engine. A string of more than 1 MiB is written in several batches.
     pub commits: u64,
     pub rows_committed: u64,
     /// Reads served by the row cache.
     pub cache_hits: u64,
-    /// Reads of keys that were known to be absent.
+    /// Reads that did not go to the engine, because the row cache's Bloom filter showed that the key is
+    /// absent.
     pub cache_absent: u64,
     /// Reads that missed the row cache and went to the engine.
     pub cache_misses: u64,

@@ -1,5 +1,6 @@
-//! The store: an engine with a row cache in front of it, flush versions, metadata records, and disk failure
-//! handling.
+//! The store: a storage engine with a row cache in front of it. It also handles flush versions, metadata
+//! records and disk failures. A *long* string is one of more than 1 MiB. Scans address keys by *prefix*, the
+//! top 32 bits of their ring position, and never split the keys of one prefix between two pages.
 
 use std::collections::{BTreeMap, HashMap};
 use std::iter;
@@ -71,20 +72,21 @@ pub struct Store {
     flush_versions: FlushVersions,
     gc_watermarks: GcWatermarks,
     fsync: FsyncPolicy,
+    /// The error that made the store reject all writes, if there was one.
     poison: OnceLock<String>,
-    /// Upper bound on the timestamps of all rows in the engine. Persisted by the commits that raise it.
+    /// A persisted upper bound on the timestamps of all rows. A commit of a newer row raises it first.
     clock_mark: AtomicU64,
-    /// Serializes read-modify-writes of the meta column family. Commits take it too, so it is never held
-    /// across a disk read or a sync.
+    /// Serializes updates of the flush versions, GC watermarks and clock mark. Commits may need this lock, so
+    /// it is never held across a disk read or a sync.
     meta_lock: Mutex<()>,
     key_counts: KeyCounts,
-    /// Number of keys that recounts have added to the row cache's Bloom filter since startup.
+    /// Number of keys that recounts (see [`count`]) have added to the row cache's Bloom filter since startup.
     keys_in_filter: AtomicUsize,
     /// The highest timestamp of any row, or slightly more.
     newest: AtomicU64,
     bounds: TimestampBounds,
     changes: ChangeLog,
-    /// Per-actor rows that were rejected by a full disk, to be written once space is available.
+    /// Rows of this node's own counter and sibling cells that a full disk rejected. They are written later.
     rejected_rows: Mutex<Batch>,
     /// Callers' metadata records that were rejected by a full disk, by name.
     pending_meta: Mutex<BTreeMap<String, Vec<u8>>>,
@@ -98,14 +100,14 @@ pub struct Store {
     salvage_lock: RwLock<()>,
     commits: AtomicU64,
     rows_committed: AtomicU64,
-    /// See [`StoreOptions::large_elements`].
+    /// A collection with more elements than this is *large*: only some kinds of read wait for it to load.
     large_elements: usize,
-    /// The hashes of keys that were found to be large, uncached collections, which saves scanning them again.
-    /// If a collection did not fit in the cache, the value is the version of its register at that time.
+    /// The hashes of keys known to be large, uncached collections, so that reads need not scan them again. If
+    /// a collection did not fit in the cache, the value is the version of its register at that time.
     large_keys: Mutex<HashMap<u64, Option<Version>>>,
     /// Held while a large collection is loaded.
     load_lock: Mutex<()>,
-    /// Held while a very long string is read.
+    /// Held while a string of 16 MiB or more is assembled from its parts, to limit memory use.
     assembly_lock: Mutex<()>,
     miss_backoff: MissBackoff,
 }
@@ -190,7 +192,7 @@ impl Store {
             assembly_lock: Mutex::default(),
             miss_backoff: MissBackoff::default(),
         };
-        // Corruption must not prevent opening the store. A later recount will report it.
+        // Ignore errors: a corrupt store must still open. A later recount of the keys reports the corruption.
         if let Ok(true) = store.is_empty() {
             store.key_counts.set_empty();
             store.cache.set_filter_complete(true);
@@ -209,15 +211,14 @@ impl Store {
         self.read_tier(key, Tier::Memory, Strings::All)
     }
 
-    /// Like [`Store::try_read`], but leaves a long string empty. For callers that need only versions, such as
-    /// for a digest.
+    /// Like [`Store::try_read`], but omits a long string's value. For callers that need only the versions.
     pub fn try_read_versions(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
         self.read_tier(key, Tier::Memory, Strings::Short)
     }
 
-    /// Whether `key` may have a string or a tombstone at least as new as `version`. Does not read, and may
-    /// miss a row whose commit is in progress. After a restart, true for every version up to the newest in
-    /// the store.
+    /// Whether `key` may have a string or a tombstone at least as new as `version`. Uses only in-memory
+    /// bounds, and may miss a row whose commit is in progress. After a restart, this is true for every
+    /// version up to the [clock mark](Store::clock_mark) at startup.
     pub fn may_have_newer(&self, key: KeyRef<'_>, version: Version) -> bool {
         self.bounds.latest_write(key.hash64()) >= version.hlc
     }
@@ -237,26 +238,27 @@ impl Store {
         self.bounds.record_unknown_outcome(key.hash64(), version.hlc);
     }
 
-    /// Whether the key with `hash` may have an RMW at least as new as `clock`, the timestamp of a row that
-    /// was just committed. Such an RMW may have missed the row.
+    /// Whether the key with `hash` may have an RMW at least as new as `hlc`, the timestamp of a row that was
+    /// just committed. Such an RMW may have missed the row.
     pub fn may_have_newer_rmw(&self, hash: u64, hlc: Hlc) -> bool {
         self.bounds.latest_rmw(hash) >= hlc
     }
 
-    /// Records a primary failover: a node other than the original primary executes the RMWs of the key with
-    /// `hash` that were requested up to `requested_at`.
+    /// Records a primary failover for the key with `hash`: another node has taken over, from the original
+    /// primary, the RMWs that were requested up to `requested_at`.
     pub fn record_failover(&self, hash: u64, requested_at: Hlc) {
         self.bounds.record_failover(hash, requested_at);
     }
 
     /// Whether another node may have [taken over](Store::record_failover) an RMW requested at `requested_at`.
-    /// After a restart, true for all earlier requests.
+    /// After a restart, this is true for every request that was made before the restart.
     pub fn is_failed_over(&self, hash: u64, requested_at: Hlc) -> bool {
         self.bounds.failed_over_until(hash) >= requested_at
     }
 
-    /// The keys written since sequence number `from`, which is local to this process. All these writes are
-    /// visible to reads. For a while after each call, every commit takes an additional lock.
+    /// The keys in the change log from sequence number `from` on (numbers are local to this process). Their
+    /// writes are visible to reads. Commits append to the log, under a lock, only for a while after each
+    /// call.
     pub fn changes_since(&self, from: u64) -> KeyChanges {
         self.changes.since(from)
     }
@@ -266,19 +268,18 @@ impl Store {
         self.changes.is_polled()
     }
 
-    /// Adds the expiry of `key` to the change log, since an expiry writes no row.
+    /// Reports in the change log that `key` has expired. No commit does so, because expiring writes no row.
     pub fn record_expired(&self, key: KeyRef<'_>) {
         self.changes.add(iter::once(KeyChange { db: key.db, key: key.key.to_vec(), version: Version::ZERO }));
     }
 
     /// Prefetches the cache entries of up to [`PREFETCH_KEYS_MAX`] keys that are about to be read, so that
-    /// their memory stalls overlap. Affects only performance.
+    /// the CPU waits for all these memory loads at once. Affects only performance.
     pub fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {
         self.cache.prefetch(hashes);
     }
 
-    /// Reads the newest row of each cell of `key`, limited to the key's [projection](Projection). May block
-    /// on disk I/O.
+    /// Reads the newest row of each cell that the [projection](Projection) of `key` selects. May block.
     pub fn read(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
         match self.read_unless_large(key, true)? {
             Some(record) => Ok(record),
@@ -286,8 +287,9 @@ impl Store {
         }
     }
 
-    /// Like [`Store::read`], but leaves a long string empty unless `with_string` is set. Returns `None` for a
-    /// large, uncached collection, unless the projection names only some of its elements.
+    /// Like [`Store::read`], but omits a long string's value unless `with_string` is set. Returns `None` for
+    /// a large collection (one with very many elements) that is not in the row cache, unless the projection
+    /// names only some of its elements.
     pub fn read_unless_large(
         &self,
         key: KeyRef<'_>,
@@ -296,13 +298,12 @@ impl Store {
         self.read_tier(key, Tier::Disk, if with_string { Strings::All } else { Strings::Short })
     }
 
-    /// Like [`Store::read`], but leaves a long string empty. For callers that need only versions, such as for
-    /// a digest. May block on disk I/O.
+    /// Like [`Store::read`], but omits a long string's value. For callers that need only the versions.
     pub fn read_versions(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
         self.read_unless_large(key, false)?.map_or_else(|| self.read(key), Ok)
     }
 
-    /// Applies the GC watermark and the flush version to `record` of `key`, for returning it to a reader.
+    /// Hides the rows of `record` that the GC watermark or the flush version of `key` makes invisible.
     fn apply_visibility(&self, key: KeyRef<'_>, record: Record) -> Record {
         self.apply_flush_version(key.db, self.hide_dead(key, record)).detached()
     }
@@ -314,7 +315,7 @@ impl Store {
         strings: Strings,
     ) -> Result<Option<Record>, StorageError> {
         let lookup = self.cache.get(key);
-        // Record only client reads for eviction: they try memory first, and background tasks do not.
+        // Record only client reads in the statistics for eviction. Background tasks never use `Tier::Memory`.
         if tier == Tier::Memory && self.access_stats.is_enabled() && !matches!(lookup, Lookup::Absent) {
             self.access_stats.record_read(key.slot(), key.hash64());
         }
@@ -329,7 +330,7 @@ impl Store {
                 let flush_version = self.flush_versions.for_db(key.db);
                 let found = self.open_large(key)?.projection(ids)?;
                 if found.is_string_omitted() {
-                    // The string is part of the result, and repair sends it to replicas that lack it.
+                    // The result lacks a long string, which repair may have to send to other replicas.
                     return Ok(Some(
                         self.read(key.with_projection(Projection::Whole))?.project(key.projection),
                     ));
@@ -376,11 +377,11 @@ impl Store {
         if flush_version == Version::ZERO { record } else { record.apply_flush_version(flush_version) }
     }
 
-    /// A page of the keys of database `db` (all databases if `None`) whose position prefix is in `from..end`,
-    /// with their records. `end` is at most [`scan::PREFIX_END`]. May block on disk I/O.
+    /// A page of the keys of database `db` (all databases if `None`) whose prefix is in `from..end`, with
+    /// their records. `end` is at most [`scan::PREFIX_END`]. May block on disk I/O.
     ///
-    /// A page ends at a prefix boundary once `keys_max` keys or `bytes_max` bytes were scanned. That includes
-    /// dead keys and keys of other databases, so a page takes bounded time. Always makes progress. Unless
+    /// A page ends once `keys_max` keys or `bytes_max` bytes were scanned, counting deleted and expired keys
+    /// and those of other databases, so it takes bounded time. It covers at least one prefix. Unless
     /// `with_values` is set, string values are left empty, except those that counters are based on.
     pub fn scan(
         &self,
@@ -398,12 +399,11 @@ impl Store {
         Ok(page)
     }
 
-    /// A page of the keys of `db` that are live at `now` and whose position prefix is in `from..end`. May
-    /// block on disk I/O.
+    /// A page of the keys of `db` that exist at `now` and whose prefix is in `from..end`. May block.
     ///
-    /// Slots known to have no such keys are skipped. A page ends at a prefix boundary once it has `keys_max`
-    /// keys or `bytes_max` bytes, or after a few milliseconds of scanning dead keys and other databases. So
-    /// an empty page need not be the last. Always makes progress.
+    /// Slots known to have no such keys are skipped. A page ends once it has `keys_max` keys or `bytes_max`
+    /// bytes, or after a few milliseconds spent on deleted or expired keys and other databases. So an empty
+    /// page need not be the last, but every page covers at least one prefix.
     pub fn live_keys(
         &self,
         db: u8,
@@ -443,8 +443,8 @@ impl Store {
     }
 
     /// Up to `limit` entries of the expiry index that are due at `now`, earliest first: those that
-    /// [`Store::sweep`] would process. An entry identifies a row that was written with that expiry, and that
-    /// a newer row may have superseded since.
+    /// [`Store::sweep`] would process. Each entry identifies a row and its expiry time. A newer row may have
+    /// superseded that row.
     pub fn expired(&self, now: UnixMillis, limit: usize) -> Result<Vec<DueEntry>, StorageError> {
         Ok(expiry::due_entries(self.engine.as_ref(), Vec::new(), now, limit)?.0)
     }
@@ -471,8 +471,8 @@ impl Store {
     /// durable and apply to every read and scan. Flush versions never decrease.
     pub fn set_flush_versions(&self, flush_versions: &[Version]) -> Result<(), StorageError> {
         if self.put_flush_versions(flush_versions)? {
-            // Later commits see the new flush versions. Wait without the lock, which commits need to raise
-            // the clock mark.
+            // Wait for the commits that began under the old flush versions. `meta_lock` must not be held
+            // here, because those commits may need it to raise the clock mark.
             self.tree.await_commits(true);
             self.key_counts.apply_flush(self.flush_versions.all(), Hlc(self.newest.load(Ordering::SeqCst)));
             self.changes.invalidate();
@@ -481,7 +481,7 @@ impl Store {
         self.sync()
     }
 
-    /// Installs the flush versions without syncing. Returns whether any advanced.
+    /// Writes and applies the flush versions, without syncing. Returns whether any advanced.
     fn put_flush_versions(&self, flush_versions: &[Version]) -> Result<bool, StorageError> {
         let _exclusive = self.meta_lock.lock();
         let Some(merged) = self.flush_versions.merged_with(flush_versions) else { return Ok(false) };
@@ -506,13 +506,13 @@ impl Store {
         self.engine.sync().map_err(|error| self.handle_write_error(&error))
     }
 
-    /// Periodic maintenance, to be called about once per second. Releases files and memory that reads have
-    /// cached but not used, and checks the free space. The store [is full](Store::is_full) while fewer than
-    /// `reserve` bytes are free (0 means a tenth of the disk, at most 2 GiB).
+    /// Call this about once per second. Releases files and memory that the engine keeps for reads but has not
+    /// used lately, and checks the free space. While fewer than `reserve` bytes are free, the store counts as
+    /// [full](Store::is_full). A `reserve` of 0 selects a tenth of the disk, but at most 2 GiB.
     pub fn maintain(&self, reserve: u64) {
         self.engine.release_idle();
         let disk = self.space.update(self.engine.space(), Some(reserve));
-        // Resume even within the reserve: deletions must proceed, or no space would ever be freed.
+        // Resume writes even if less than `reserve` is free, because only deletions can free more space.
         let has_rejected_writes = self.space.is_out_of_space() || self.has_rejected_rows();
         if has_rejected_writes && disk.has_space_to_reopen() && self.resume_writes().is_ok() {
             self.space.set_out_of_space(false);
@@ -524,9 +524,8 @@ impl Store {
         self.space.stats()
     }
 
-    /// Whether callers should stop sending rows with values to this store, because its disk is nearly full.
-    /// Advisory: commits of in-flight writes, deletions and metadata records succeed as long as any space is
-    /// left.
+    /// Whether callers should stop writing values, because the disk is nearly full. This is only advice:
+    /// writes that are in flight, deletions and metadata records succeed as long as any space is left.
     pub fn is_full(&self) -> bool {
         self.space.is_full()
     }
@@ -554,7 +553,7 @@ impl Store {
         }
     }
 
-    /// Number of batches that the engine has accepted. If it increases, the engine is accepting writes.
+    /// Number of batches written to the engine. Callers watch it to tell whether writes are making progress.
     pub fn commits(&self) -> u64 {
         self.commits.load(Ordering::Relaxed)
     }
@@ -569,7 +568,7 @@ impl Store {
     }
 
     /// Handles a failed write or sync. If the disk was full, nothing was written and the caller may retry.
-    /// Any other error poisons the store.
+    /// Any other error *poisons* the store, which then rejects all writes until it is reopened.
     fn handle_write_error(&self, error: &StorageError) -> StorageError {
         if let StorageError::Full { .. } = error {
             self.space.set_out_of_space(true);

@@ -10,20 +10,23 @@ use crate::version::Version;
 
 /// Examines the rows of one compaction in order, and identifies the superseded ones.
 ///
-/// The first row of each cell is kept, because it is the newest in this compaction. The cell's rows in other
-/// files are either newer, in which case a later compaction sees them first, or older. So the newest row of a
-/// cell is never dropped, even if it is a tombstone. A row at or below its database's flush version can
-/// always be dropped, because every read substitutes a tombstone of that version.
+/// The first row of each cell is kept, because it is the cell's newest row in this compaction. A file outside
+/// this compaction may hold an even newer row, in which case a later compaction that includes both rows drops
+/// the older one. So the newest row of a cell is never dropped as superseded, even if it is a tombstone. A
+/// row at or below its database's flush version can always be dropped, because every read substitutes a
+/// tombstone of that version.
 ///
 /// A list or stream element is dropped if a [trim watermark](crate::elements) covers it; watermarks sort
 /// before the elements. The watermark then also covers the older rows with the same element ID.
 ///
-/// Parts of a long string are dropped after a newer register row of their key, which sorts before them. Parts
-/// are not treated as cells, because the parts of a row that is not written yet must not displace those of
-/// the current row.
+/// A string of more than 1 MiB is stored in *parts*, which sort after the register rows of their key. A part
+/// is dropped if the compaction has seen a register row of its key that is newer than the part. The rule for
+/// cells (keep only the newest version) must not apply to parts: they are written before their row, so the
+/// newest parts may belong to a row that is not written yet, while reads still need the older parts.
 #[derive(Debug, Default)]
 pub(crate) struct SupersededFilter {
     flush_versions: Arc<Vec<Version>>,
+    /// The storage key of the previous row, without its version. All rows of a cell share these bytes.
     cell_prefix: Vec<u8>,
     /// The version of the current key's newest register row.
     register: Option<Version>,
@@ -38,7 +41,8 @@ impl SupersededFilter {
         SupersededFilter { flush_versions, ..SupersededFilter::default() }
     }
 
-    /// Whether the row or part with this key and value may be dropped. Entries that are neither are kept.
+    /// Whether the row or part with this key and value may be dropped. An entry whose key cannot be decoded
+    /// is kept.
     pub(crate) fn should_drop(&mut self, row_key: &[u8], value: &[u8]) -> bool {
         let Ok(RowKey { db, cell, part, version, key_bytes, .. }) = decode_row_key(row_key) else {
             return false;

@@ -9,18 +9,20 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use crate::version::Hlc;
 
-/// Log2 of the number of key buckets, which take 1 MiB in total. About 2 in 100,000 writes collide with
-/// another key's write that is a millisecond newer.
+/// Log2 of the number of buckets into which keys are hashed. The buckets take 1 MiB in total. With this many,
+/// only about 2 in 100,000 writes seem outdated merely because another key in their bucket has a write that
+/// is a millisecond newer.
 const BUCKETS_BITS: u32 = 16;
 
 /// Number of buckets for rare events: few enough to stay in the CPU cache.
 const RARE_BUCKETS: usize = 1 << u8::BITS;
 
-/// The highest timestamp of any register row and of any RMW, per bucket of keys. Never an underestimate. It
-/// overestimates if another key in the bucket is newer, and after a restart, when only the store-wide maximum
-/// is known.
+/// The highest timestamp of any register row and of any RMW, per bucket of keys. A bound is never too low for
+/// a key. It can be too high if another key in the bucket is newer, and after a restart, when only the
+/// store-wide maximum is known.
 #[derive(Debug)]
 pub(crate) struct TimestampBounds {
+    /// The store-wide upper bound on timestamps at startup. No bound is lower than this.
     initial: Hlc,
     buckets: Box<[Bucket]>,
     failovers: RareEvents,
@@ -69,7 +71,7 @@ impl TimestampBounds {
         }
     }
 
-    /// Records a row with timestamp `clock` for the key with `hash`.
+    /// Records a row with timestamp `hlc` for the key with `hash`.
     pub(crate) fn record_write(&self, hash: u64, hlc: Hlc) {
         if let Some(bucket) = self.bucket(hash)
             && bucket.latest_write.load(Ordering::Relaxed) < hlc.0
@@ -83,7 +85,7 @@ impl TimestampBounds {
         self.read(hash, |bucket| &bucket.latest_write)
     }
 
-    /// Records that an RMW with timestamp `clock` begins on the key with `hash`. For any concurrent commit,
+    /// Records that an RMW with timestamp `hlc` begins on the key with `hash`. For any concurrent commit,
     /// either the RMW's read sees the row, or the commit sees the RMW through
     /// [`TimestampBounds::latest_rmw`]: both sides execute a full fence between their write and their read.
     pub(crate) fn begin_rmw(&self, hash: u64, hlc: Hlc) {
@@ -110,7 +112,7 @@ impl TimestampBounds {
     }
 
     /// Records an RMW with an unknown outcome: other replicas may have or may still receive its row, with
-    /// timestamp `clock`.
+    /// timestamp `hlc`.
     pub(crate) fn record_unknown_outcome(&self, hash: u64, hlc: Hlc) {
         self.unknown_outcomes.raise(hash, hlc);
     }

@@ -10,13 +10,14 @@
 //! versions.
 //!
 //! Each slot has its own leaves ([`leaves`]) in a column family. Their sum, the root, is also kept in memory.
-//! Commits mark the segments that they change as dirty ([`marks`]), and a digest request first rehashes the
-//! dirty leaves. There is no background hashing: frequently written segments would be rehashed and marked
-//! dirty many times between two anti-entropy sessions.
+//! A *segment* is a sixteenth of a slot. Commits mark the segments that they change as dirty ([`marks`]), and
+//! a digest request first rehashes the leaves that overlap dirty segments. There is no background hashing:
+//! frequently written segments would be rehashed and marked dirty many times between two anti-entropy
+//! sessions.
 //!
-//! A slot is *stale* when dirty marks are insufficient: part of its tree is corrupt, or a flush version has
-//! advanced and hides keys. The set of stale slots is a metadata record, and every segment of a stale slot
-//! counts as dirty.
+//! A slot is *stale* if it must be rehashed entirely, because its dirty marks do not show what is out of
+//! date: part of its tree is corrupt, or a flush version or GC watermark has advanced and hides keys. The set
+//! of stale slots is a metadata record, and every segment of a stale slot counts as dirty.
 //!
 //! ```text
 //! "storage.tree" = version u8 | [2,048 bytes: one bit per stale slot, lowest first]     in the meta family
@@ -49,10 +50,10 @@ pub(crate) mod marks;
 /// The format version of the trees. If the stored version differs, they are rebuilt.
 const VERSION: u8 = 1;
 const META_TREE: &str = "storage.tree";
-/// Bits of a position prefix below its slot.
+/// A position prefix consists of the slot number followed by this many bits.
 const SLOT_SHIFT: u32 = 18;
 
-/// A half-open range of 32-bit position prefixes.
+/// A half-open range of position prefixes. A key's *position prefix* is the top 32 bits of its ring position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PrefixRange {
     /// The first prefix.
@@ -89,6 +90,7 @@ impl PrefixRange {
     }
 }
 
+/// The Merkle digest of a range of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RangeDigest {
     /// The wrapping sum of the hashes of its keys.
@@ -131,15 +133,16 @@ pub struct KeyState {
 /// A page of key states.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyStates {
-    /// In row key order, and therefore by prefix.
+    /// The states, in the order of their keys on disk, and therefore sorted by position prefix.
     pub states: Vec<KeyState>,
     /// The prefix of the next page; `None` at the end of the range.
     pub next: Option<u64>,
 }
 
+/// A page of keys with their records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordPage {
-    /// Database, key and record, in row key order.
+    /// The database, name and record of each key, in the order of the keys on disk.
     pub entries: Vec<(u8, Vec<u8>, Record)>,
     /// The prefix of the next page; `None` at the end of the range.
     pub next: Option<u64>,
@@ -169,8 +172,8 @@ pub struct TreeStats {
 pub(crate) struct MerkleTrees {
     pub(crate) marks: DirtyMarks,
     roots: Mutex<Box<[Root]>>,
-    /// Held while the metadata record is written. Slots are added before their segments are marked dirty in
-    /// memory.
+    /// The stale slots. The lock is held while their metadata record is written. A slot is added to this set
+    /// before its segments are marked dirty in memory.
     pub(crate) stale: Mutex<SlotSet>,
     /// Held while hashing.
     pub(crate) hashing_lock: Mutex<()>,
@@ -252,8 +255,8 @@ impl MerkleTrees {
         put_stale(&SlotSet::default(), batch);
     }
 
-    /// Begins a commit of `batch`. Adds a dirty mark for each segment that it changes, unless a durable one
-    /// exists.
+    /// Begins a commit of `batch`. Adds a dirty mark for each segment that it changes, unless an earlier
+    /// commit has already written one.
     pub(crate) fn begin(&self, batch: &mut Batch) -> PendingMarks<'_> {
         let guard = self.marks.enter();
         let mut new_segments: Vec<u32> =
@@ -269,8 +272,9 @@ impl MerkleTrees {
         PendingMarks { guard, new_segments }
     }
 
-    /// Waits for all commits in flight. This ends a generation, which requires the hashing lock. If hashing
-    /// is in progress and `blocking` is not set, returns `false` without waiting.
+    /// Waits for all commits in flight, and returns `true`. It does so by ending the current
+    /// [generation](marks) of commits, which requires `hashing_lock`. If that lock is taken and `blocking` is
+    /// not set, returns `false` without waiting.
     pub(crate) fn await_commits(&self, blocking: bool) -> bool {
         let exclusive = if blocking { Some(self.hashing_lock.lock()) } else { self.hashing_lock.try_lock() };
         exclusive.map(|_exclusive| self.marks.take(&[])).is_some()

@@ -1,4 +1,5 @@
-//! LEB128 variable-length integers: seven bits per byte, low bits first. One byte below 128, and at most ten.
+//! LEB128 variable-length integers: seven bits per byte, low bits first. A value below 128 takes one byte,
+//! and no value takes more than ten.
 
 /// Appends `value`.
 pub fn put(out: &mut Vec<u8>, mut value: u64) {

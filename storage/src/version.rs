@@ -10,7 +10,7 @@ impl Hlc {
     /// The smallest clock value, below every assigned timestamp.
     pub const ZERO: Hlc = Hlc(0);
 
-    /// The first clock value of millisecond `ms` (values past 2^48 - 1 are clamped to it).
+    /// The first clock value of millisecond `ms` (`ms` is limited to 2^48 - 1).
     pub const fn from_millis(ms: u64) -> Hlc {
         const MILLIS_MAX: u64 = (1 << 48) - 1;
         let clamped = if ms > MILLIS_MAX { MILLIS_MAX } else { ms };

@@ -1,5 +1,5 @@
-//! Row visibility: hides the rows at or below the database's flush version, and those that are dead at the
-//! slot's GC watermark.
+//! Row visibility: hides the rows at or below the database's flush version, and the rows of keys that are
+//! *dead* at the slot's GC watermark: they were deleted or had expired by then.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ pub(crate) struct Visibility {
     pub(crate) flush_versions: Arc<Vec<Version>>,
     /// GC watermarks, by slot; empty if no slot has one.
     pub(crate) gc_watermarks: Arc<Vec<GcWatermark>>,
-    /// A key with more elements than this is large: a recount does not hold all its elements in memory.
+    /// A collection with more elements than this is *large*: a scan that only counts or hashes keys does not
+    /// hold all its elements in memory.
     pub(crate) large_elements: usize,
 }
 
@@ -39,7 +40,9 @@ impl Visibility {
         }
     }
 
-    /// The effective expiry of `record`, which belongs to a key in `slot` of database `db`.
+    /// The *effective expiry* of the key that has `record`, in `slot` of database `db`: the time from which
+    /// the key no longer exists for reads, taking all its rows, the flush version and the GC watermark into
+    /// account.
     pub(crate) fn effective_expiry(&self, slot: Slot, db: u8, record: Record) -> EffectiveExpiry {
         self.apply_gc_watermark(slot, record).effective_expiry(self.flush_version(db))
     }

@@ -48,6 +48,8 @@ fn value(number: u64, round: u64) -> Vec<u8> {
     (0..60).map(|at| (number * 31 + round * 7 + at * at * 13) as u8 ^ (number >> (at % 13)) as u8).collect()
 }
 
+/// Writes the keys with the given `numbers`. `round` numbers the rounds of writes in a test, and serves as
+/// the timestamp of the rows.
 fn put(store: &Store, numbers: impl Iterator<Item = u64>, round: u64) {
     let rows: Vec<(Vec<u8>, Vec<u8>)> = numbers.map(|number| (key(number), value(number, round))).collect();
     for rows in rows.chunks(100) {
@@ -65,7 +67,8 @@ fn tables(dir: &Path) -> Vec<PathBuf> {
     tables
 }
 
-/// Whether the file holds rows, as opposed to another column family. Only row files contain plain key names.
+/// Whether the file holds rows, as opposed to another column family. It recognizes such a file by the key
+/// names in it.
 fn has_rows(table: &Path) -> bool {
     std::fs::read(table).unwrap().windows(4).any(|bytes| bytes == b"key:")
 }
@@ -82,7 +85,8 @@ fn flip_bit(file: &Path, at: u64) {
     opened.write_all_at(&[byte[0] ^ 0x10], at).unwrap();
 }
 
-/// Reads every key. The result is the round in which it was written, `None`, or an error.
+/// Reads every key. The result for each key is the round of writes (see [`put`]) that its value comes from,
+/// `None` if the key is absent, or an error.
 fn read_all(store: &Store) -> BTreeMap<u64, Result<Option<u64>, StorageError>> {
     let read = |number| {
         let record = store.read(KeyRef::new(0, &key(number)))?;
@@ -193,7 +197,8 @@ fn a_flipped_bit_makes_a_few_slots_unreadable_until_they_are_repaired() {
                 "key {number} was lost, but its read succeeds"
             );
         }
-        // Salvage also loses the neighboring keys in the first and last slot of the gap.
+        // Whole slots become incomplete, so the other keys in the first and last slot of the corrupt range
+        // are now unreadable too.
         assert!(unreadable_keys(&after).len() <= unreadable.len() + 10);
         assert!(store.scan(Some(0), 0, 1 << 32, 10_000, 1 << 30, false).is_err());
         assert!(
@@ -284,7 +289,8 @@ fn salvage_without_replicas_keeps_older_rows_from_intact_files() {
             .find(|table| has_rows(table) && *table != last_level_table)
             .unwrap();
         destroy(&level0_table);
-        // Bloom filters exclude the other keys from that file, except for a few false positives.
+        // Reads of the keys that were not overwritten skip the destroyed file because of its Bloom filter,
+        // except for a few false positives.
         assert!((KEYS / 2..KEYS * 6 / 10).contains(&(unreadable_keys(&read_all(&store)).len() as u64)));
         let lost = store.salvage(has_replicas).unwrap();
         assert!(lost.len() > 10_000);
@@ -302,8 +308,9 @@ fn salvage_without_replicas_keeps_older_rows_from_intact_files() {
     }
 }
 
-/// Data derived from rows is rebuilt. Metadata records and hints cannot be recovered, so the operation that
-/// hits the corruption fails with the file's name, and the file is kept.
+/// Salvage rebuilds the data that is derived from rows: the expiry index and the Merkle trees. Metadata
+/// records and hints cannot be recovered, so the operation that hits the corruption fails with the file's
+/// name, and the file is kept.
 #[test]
 fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_name() {
     let dir = tempfile::tempdir().unwrap();
@@ -349,7 +356,8 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
     assert!(salvaged > 0 && rejected > 0, "{salvaged} {rejected}");
 }
 
-/// A file holds deletions of rows in lower levels. Losing the file must not resurrect those rows.
+/// An SST file holds RocksDB's deletion markers for rows that are in older files. Corruption of that file
+/// must not resurrect those rows.
 #[test]
 fn losing_a_file_of_deletions_does_not_resurrect_rows() {
     let dir = tempfile::tempdir().unwrap();
@@ -373,7 +381,8 @@ fn losing_a_file_of_deletions_does_not_resurrect_rows() {
         let expected = [None, Some(2), Some(1)][(number % 3) as usize];
         assert!(found.is_err() || found == Ok(expected), "{number}: {found:?}");
     }
-    // Once the marks are cleared, the slots serve reads again, and hold no rows that other replicas lack.
+    // Once the repair marks are cleared, the slots serve reads again, and none of the deleted rows has
+    // returned.
     store.clear_marks(&store.marked_slots().unwrap()).unwrap();
     assert!(read_all(&store).iter().all(|(number, found)| number % 3 > 0 || *found == Ok(None)));
 }

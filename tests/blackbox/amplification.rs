@@ -1,7 +1,9 @@
-//! Memory amplification: a small request cannot make a node allocate gigabytes. It is served in bounded
-//! memory, or rejected before it writes (`docs/limits.md`).
+//! Memory amplification: a small request cannot make a node allocate gigabytes. The request is either served
+//! in bounded memory, or rejected before it writes anything (`docs/limits.md`). In this file, "the budget" is
+//! the memory budget that all requests on a node share.
 //!
-//! Sparse strings (`SETRANGE` at a high offset) provide large values without the time it takes to store them.
+//! Some tests create large values as *sparse strings*, with `SETRANGE` at a high offset. The leading zeros of
+//! such a string are not stored, so it is quick to write.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,12 +14,15 @@ use crate::support::client::encode;
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, ports};
 
 const MIB: usize = 1 << 20;
-/// A test node's memory budget for requests is 640 MiB. Without limits, each request below would take several
-/// gigabytes.
+/// The most memory that a node may use in these tests. A test node's memory budget is 640 MiB. Without the
+/// server's limits, each of the abusive requests below would take several gigabytes.
 const PEAK_BYTES_MAX: u64 = 1 << 30;
 const KEY_TOO_LONG: &str = "ERR key name is too long";
+/// Each element of a collection is stored with its own copy of the key name. This error rejects a write in
+/// which those copies would be too large in total.
 const KEY_TIMES_ELEMENTS_ERROR: &str = "ERR key name length times number of elements";
 
+/// `head`, followed by `times` copies of `tail`, all separated by spaces.
 fn repeated(head: &str, tail: &str, times: usize) -> String {
     head.to_string() + &format!(" {tail}").repeat(times)
 }
@@ -40,7 +45,7 @@ fn assert_bounded(node: &Node) {
     assert!(node.memory_peak() < PEAK_BYTES_MAX, "{} MiB", node.memory_peak() >> 20);
 }
 
-/// The reply of `EXEC` after `commands`.
+/// Runs `commands` in a transaction, and returns the reply to `EXEC`.
 fn transaction(client: &mut Client, commands: impl IntoIterator<Item = String>) -> Reply {
     let lines: Vec<String> = ["MULTI".into()].into_iter().chain(commands).chain(["EXEC".into()]).collect();
     client.pipeline(&lines).pop().unwrap()
@@ -119,6 +124,8 @@ fn a_replica_catches_up_on_more_elements_than_one_write_may_have() {
     });
 }
 
+/// A large write is committed on a background thread, so that it does not hold up the event loop. The long
+/// key name makes this `RPUSH` large.
 #[test]
 fn a_push_that_is_committed_outside_of_the_event_loop_wakes_a_blocked_client() {
     let cluster = Cluster::start(1);
@@ -182,7 +189,8 @@ fn repeated_keys_and_elements_take_bounded_memory() {
 fn bitfield_touches_only_the_chunks_that_it_names() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
-    // The second field spans two chunks, and the last one lies beyond the end.
+    // A string that is changed in place is stored in chunks of 4 KiB. The field at bit 32760 spans two
+    // chunks, and the last `GET` reads beyond the end of the string.
     let reply = client
         .run("BITFIELD k SET u8 0 7 SET u16 32760 258 SET u8 #500000000 9 GET u16 32760 GET u8 #500000001");
     assert_eq!(reply, Reply::Array([0, 0, 0, 258, 0].map(Reply::Integer).into()));
@@ -221,7 +229,8 @@ fn restore_rejects_payloads_that_expand_without_bound() {
         let dump = gyre_rdb::dump(&Value::Stream(StreamValue { groups, ..StreamValue::default() }));
         assert_fails(&cluster.client(0).call(&[b"RESTORE", b"s", b"0", &dump]), error);
     }
-    // Each element takes one byte of the payload, and hundreds while it is written.
+    // Each element takes only one byte in the payload, but hundreds of bytes of memory while it is being
+    // written.
     let dump = gyre_rdb::dump(&Value::List(vec![Vec::new(); 3_000_000]));
     assert_fails(&cluster.client(0).call(&[b"RESTORE", b"s", b"0", &dump]), "OOM");
     assert_bounded(&cluster.nodes[0]);
@@ -252,7 +261,8 @@ fn a_transaction_over_a_limit_does_not_fail_the_rest_of_its_group_commit() {
     let cluster = Cluster::start(1);
     let long = "k".repeat(2_000);
     let mut clients: Vec<Client> = (0..16).map(|_| cluster.client(0)).collect();
-    // The loop makes a script yield, so that other scripts join its group commit.
+    // The `for` loop runs long enough for the script to be suspended. Meanwhile the other scripts arrive and
+    // wait for the same key, so that several of them are committed together.
     let script =
         "redis.call('incr', KEYS[1]) for i = 1, 300000 do end return redis.call('hset', ARGV[1], 'f', 'v')";
     for (index, client) in clients.iter_mut().enumerate() {
@@ -355,7 +365,8 @@ fn a_long_transaction_does_not_block_other_clients() {
                     .chain([last, "CLIENT TRACKING OFF".into()]),
             )
         });
-        // CLIENT TRACKING publishes the connection's settings, and with them its name, to CLIENT LIST.
+        // `CLIENT LIST` reads a shared copy of each connection's settings. `CLIENT TRACKING` updates that
+        // copy even in the middle of a transaction, which makes the new name visible to the other client.
         eventually("CLIENT LIST shows the running transaction", || {
             other.run("CLIENT LIST").text().contains("name=running").then_some(()).ok_or(())
         });
@@ -365,8 +376,8 @@ fn a_long_transaction_does_not_block_other_clients() {
 /// Sends `requests`, and resets the connection without reading the replies.
 fn send_and_reset(node: &Node, requests: &[u8]) {
     let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
-    // The node closes a connection beyond `maxclients`. On any other connection, the reply to PING shows that
-    // the node has read the requests.
+    // If this connection exceeds `maxclients`, the node closes it, so errors are ignored. Otherwise, the
+    // reply to `PING` shows that the node has read the requests.
     let _ = stream.write_all(&[&encode(&[b"PING"])[..], requests].concat());
     let _ = stream.read(&mut [0; 1]);
     socket2::SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO)).unwrap();
@@ -424,7 +435,8 @@ fn failed_logins_do_not_restart_the_login_timeout() {
     let mut admin = cluster.nodes[0].client();
     assert_eq!(admin.run("CONFIG SET requirepass secret"), Reply::ok());
     let mut stranger = cluster.nodes[0].client();
-    // The login timeout applies to the idle time.
+    // The node closes an unauthenticated connection once its idle time exceeds the login timeout. So the idle
+    // time must keep growing despite the failed logins.
     eventually("the connection counts as idle", || {
         assert_fails(&stranger.run("AUTH wrong"), "WRONGPASS");
         stranger.run("RESET");

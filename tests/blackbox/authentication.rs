@@ -1,4 +1,5 @@
-//! Authentication fails closed: on new nodes, after the loss of replicas, at the peer port, and for deleted
+//! Authentication fails closed: when in doubt, a node denies access. The tests cover nodes that are still
+//! joining, the loss of the replicas that store the ACL users, connections to the peer port, and deleted
 //! users.
 
 use std::io;
@@ -9,14 +10,15 @@ use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals
 
 const NOAUTH: &str = "NOAUTH Authentication required.";
 
-/// Creates the user `admin` with the password `p`, and disables `default`.
+/// Writes the key `secret`, creates the user `admin` with the password `p`, and disables the user `default`.
 fn lock_down(client: &mut Client) {
     assert_eq!(client.run("SET secret 42"), Reply::ok());
     assert_eq!(client.run("ACL SETUSER admin on >p ~* &* +@all"), Reply::ok());
     assert_eq!(client.run("ACL SETUSER default off"), Reply::ok());
 }
 
-/// Sends commands without credentials until `client`'s node knows the users. None of them may succeed.
+/// Sends commands without valid credentials until `client`'s node has loaded the ACL users and replies
+/// `NOAUTH`. No command may succeed, either before or after that.
 fn assert_unauthenticated_commands_fail(client: &mut Client) {
     eventually("the node has loaded the ACL", || {
         let lines = ["AUTH default x", "HELLO 3", "CONFIG SET timeout 9", "ACL LIST", "PING", "GET secret"];
@@ -50,6 +52,7 @@ fn the_users_survive_the_loss_of_all_their_replicas() {
     let flags = ["--replication-factor", "1"];
     let mut cluster = Cluster::start_with(3, &flags);
     let mut admin = cluster.client(0);
+    // The ACL users are stored in an internal key named `users`. Find the only replica of that key.
     let ring = admin.run("GYRE RING KEY users");
     let id = ring.field("replicas").unwrap().clone().array()[0].field("id").unwrap().clone().text();
     let lost_node = (0..3).find(|index| cluster.client(*index).status("node") == id).unwrap();
@@ -83,8 +86,8 @@ fn without_a_cluster_secret_peers_must_know_requirepass() {
     assert_eq!(nodes[2].client_when_ready().run("GET k").error(), NOAUTH);
 }
 
-/// Relays one connection to `port` through a socket that belongs to another Unix user. Returns the address to
-/// dial.
+/// Relays one connection to `port` through a socket that belongs to another Unix user. Returns the address on
+/// which the relay listens.
 fn relay_as_other_user(port: u16) -> String {
     const OTHER_UID: u32 = 65_534;
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -109,7 +112,7 @@ fn without_any_secret_a_peer_of_another_unix_user_is_rejected() {
     }
     let cluster = Cluster::start(1);
     lock_down(&mut cluster.client(0));
-    // This node waits for a seed that does not exist, so it never learns the users.
+    // This node waits for a seed that does not exist, so it never loads the ACL users.
     let dir = tempfile::tempdir().unwrap();
     let mut new_node = Node::new(dir.path(), "new");
     new_node.start(&["--seeds", &format!("127.0.0.1:{}", ports::free())]);
@@ -130,7 +133,7 @@ fn a_user_that_is_created_again_does_not_inherit_connections() {
     old_connections.iter_mut().for_each(|client| assert_eq!(client.run("AUTH app one"), Reply::ok()));
     assert_eq!(admin.run("ACL SETUSER app reset on >one ~* &* +@all"), Reply::ok());
     old_connections.iter_mut().for_each(|client| {
-        assert_eq!(client.run("GET k"), Reply::Null, "reset must not disconnect the user");
+        assert_eq!(client.run("GET k"), Reply::Null, "`ACL SETUSER app reset` must not close connections");
     });
     admin.run("MULTI");
     admin.run("ACL DELUSER app");

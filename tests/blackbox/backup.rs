@@ -14,7 +14,8 @@ use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals
 const KEYS: usize = 1_500;
 const FUNCTION: &[u8] = b"#!lua name=library\nredis.register_function('answer', function() return 42 end)";
 
-/// Runs `gyre ARGS DIR`. Returns its output, as an error if it fails.
+/// Runs `gyre ARGS DIR` against the first node. Returns the command's output: in `Ok` if the command
+/// succeeds, and in `Err` if it fails.
 fn run_gyre(cluster: &Cluster, args: &str, dir: &Path) -> Result<String, String> {
     let args: Vec<&str> = args.split(' ').chain(dir.to_str()).collect();
     let output = cluster.nodes[0].run_cli(&args);
@@ -41,6 +42,7 @@ fn run(client: &mut Client, lines: &str) -> Vec<Reply> {
     replies
 }
 
+/// Formats each number below `count` with `format_item`, and joins the results with `separator`.
 fn numbered(count: usize, format_item: impl Fn(usize) -> String, separator: &str) -> String {
     (0..count).map(format_item).collect::<Vec<_>>().join(separator)
 }
@@ -72,6 +74,7 @@ fn fill(client: &mut Client) {
     assert_eq!(client.call(&[b"FUNCTION", b"LOAD", FUNCTION]).error(), "");
 }
 
+/// Reads the data that [`fill`] writes, and returns the replies.
 fn contents(client: &mut Client) -> Vec<Reply> {
     let mut all = run(
         client,
@@ -236,8 +239,9 @@ fn corruption_that_resembles_a_truncated_log_is_detected() {
     let manifest =
         sst_file.with_file_name(fs::read_to_string(sst_file.with_file_name("CURRENT")).unwrap().trim());
     let mut bytes = fs::read(&manifest).unwrap();
-    // RocksDB's MANIFEST is a log. A record's header is a 4-byte checksum, a 2-byte length and a type. Make
-    // the last record extend past the end of the file.
+    // RocksDB's `MANIFEST` file is a log of records. A record's header consists of a 4-byte checksum, a
+    // 2-byte length and a 1-byte type. Corrupt the length of the last record, so that the record seems to
+    // extend past the end of the file.
     let next_record = |offset: &usize| {
         let end = offset + 7 + usize::from(u16::from_le_bytes([bytes[offset + 4], bytes[offset + 5]]));
         (end < bytes.len()).then_some(end)
@@ -253,6 +257,8 @@ fn a_url_is_rejected_as_a_backup_directory() {
     assert_rejected(run_gyre(&Cluster::start(1), "backup", Path::new("s3://bucket")), "not a URL");
 }
 
+/// `GYRE BACKUP` without arguments creates a *checkpoint*, a snapshot of the store's files. With a file name
+/// and an offset, it reads from that checkpoint.
 #[test]
 fn a_checkpoint_is_private_to_its_connection_and_is_deleted_with_it() {
     let mut cluster = Cluster::start(1);

@@ -40,7 +40,7 @@ fn five_nodes_store_three_replicas_of_each_key_and_any_node_serves_it() {
         }
         assert_eq!(client.run("DBSIZE"), Reply::Integer(100));
     }
-    // Two of every key's three replicas are still up.
+    // After this node is killed, at least two of every key's three replicas are still up.
     cluster.nodes[4].kill();
     for key in 0..100 {
         assert_eq!(clients[key % 4].run(&format!("GET key:{key}")), Reply::bulk(&format!("value:{key}")));
@@ -56,8 +56,8 @@ fn peers_connect_even_if_only_clients_can_reach_the_announced_host() {
         nodes.lines().all(|line| line.contains(" 127.0.0.9:")),
         "clients must get the announced host: {nodes}"
     );
-    // During bootstrap, nodes dialed the seeds. After a restart, they dial the addresses that the members
-    // advertise.
+    // During bootstrap, the nodes connected to the seed addresses. After a restart, they connect to the peer
+    // addresses that the members advertise, and those must not use the host that is announced to clients.
     for node in &mut cluster.nodes {
         assert!(node.terminate().success());
         node.restart();
@@ -106,6 +106,7 @@ fn a_joining_node_serves_requests_immediately_and_is_assigned_slots() {
     let mut has_slots = || {
         let lines = client.run("CLUSTER NODES").text();
         let line = lines.lines().find(|line| line.starts_with(&own_id)).unwrap();
+        // The slot ranges of a node, if it has any, follow the word "connected".
         !line.ends_with("connected")
     };
     eventually_within(Duration::from_secs(120), "the new node owns slots", || {
@@ -172,7 +173,7 @@ fn a_node_that_lost_its_disk_rejoins_empty_with_its_id_and_a_higher_incarnation(
             assert_eq!(client.run(&format!("GET key:{key}")), Reply::bulk("value"), "key {key}");
         }
     }
-    // Later restarts increment the incarnation from that value.
+    // A later restart raises the incarnation number further.
     assert!(cluster.nodes[2].terminate().success());
     cluster.nodes[2].restart();
     cluster.wait_until_ready();

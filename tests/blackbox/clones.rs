@@ -1,4 +1,5 @@
-//! Cloned data directories: started alongside the original, in place of it, or as a separate cluster.
+//! Nodes that are started from a copy (a *clone*) of another node's data directory. A clone may run alongside
+//! the original node, replace it, or form a separate cluster.
 
 use tempfile::TempDir;
 
@@ -31,7 +32,8 @@ fn clones(nodes: &[Node]) -> (TempDir, Vec<Node>) {
     (dir, clones)
 }
 
-/// Asserts that the node is fenced off: it logs the reason and exits with a failure status.
+/// Asserts that the node is rejected because another process runs with the same node ID: the node logs that
+/// reason and exits with a failure status.
 fn assert_fenced(node: &mut Node) {
     assert!(!node.wait_for_exit().success());
     let log = node.log();
@@ -58,7 +60,8 @@ fn clones_of_a_whole_cluster_do_not_affect_the_original() {
     }
     for clone in &mut clones {
         while clone.is_running() {
-            // A clone may accept or reject the flush. It must not reach the original cluster.
+            // A clone may accept or reject `FLUSHALL`. In either case, the command must not affect the
+            // original cluster.
             let flush = || Client::try_connect(clone.address())?.try_run("FLUSHALL");
             let _ = flush();
         }
@@ -103,8 +106,8 @@ fn the_process_that_starts_later_is_rejected_even_if_it_is_the_original() {
     assert_fenced(&mut cluster.nodes[2]);
     assert!(clones[0].is_running());
 
-    // Once the clone has stopped, the original may rejoin. It serves no replica reads of data that it may
-    // have missed.
+    // Once the clone has stopped, the original may rejoin. It has missed the writes that the clone received,
+    // so it must not answer reads from its own store, even at level ONE.
     assert!(clones[0].terminate().success());
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
@@ -226,7 +229,8 @@ fn clones_of_all_nodes_form_a_new_cluster_with_all_keys() {
         let mut client = clone.client_when_ready();
         let formed = Ok(("ok".to_string(), 5));
         eventually_equals("the clones form a cluster", &formed, || clone.cluster_info());
-        // The new node IDs give each key different replicas, so the keys must be handed off first.
+        // The clones have new node IDs, so the ring assigns different replicas to each key. A key is readable
+        // only after it has been transferred to its new replicas.
         eventually("all keys are readable", || match mismatches(&mut client, "original").len() {
             0 => Ok(()),
             missing => Err(missing),

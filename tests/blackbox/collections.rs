@@ -52,7 +52,8 @@ fn a_collection_is_identical_on_all_nodes_and_after_a_restart() {
     }
 }
 
-/// One of the four nodes is not a replica of the key, so the primary serves its reads.
+/// One of the four nodes is not a replica of the key. That node forwards its read commands to the key's
+/// primary, instead of fetching the whole collection.
 #[test]
 fn a_large_collection_can_be_read_through_a_non_replica() {
     const FIELDS: usize = 5_000;
@@ -84,7 +85,8 @@ fn a_large_collection_can_be_read_through_a_non_replica() {
     }
 }
 
-/// Large writes are committed by a background thread that may block on disk I/O.
+/// Large writes take a different path from small ones: they are committed by a background thread, which may
+/// block on disk I/O.
 #[test]
 fn large_writes_to_a_collection_keep_its_replicas_identical() {
     const ELEMENT_COUNT: usize = 10_000;
@@ -178,8 +180,9 @@ fn a_restarted_node_receives_every_element_that_it_missed() {
     });
 }
 
-/// Commands that access elements by name do not wait for a large collection to be loaded into memory. All
-/// other commands do.
+/// After a restart, a large collection has to be loaded into memory. Commands that name the elements they
+/// access, such as `ZSCORE`, do not wait for that. Commands that need the whole collection, such as `ZRANK`,
+/// do wait.
 #[test]
 fn a_large_collection_is_usable_immediately_after_a_restart() {
     let mut cluster = Cluster::start(3);
@@ -214,8 +217,9 @@ fn a_large_collection_is_usable_immediately_after_a_restart() {
     assert_eq!(client.run("ZCARD board"), Reply::Integer(0));
 }
 
-/// A read of an uncached large collection is retried after the connection has already selected another
-/// database.
+/// A read of a large collection that is not in the row cache is retried once the collection has been loaded.
+/// By then, the pipelined `SELECT` has already switched the connection to another database, but the retry
+/// must use the original one.
 #[test]
 fn a_read_of_an_uncached_large_collection_keeps_its_pipeline_order_and_database() {
     let mut cluster = Cluster::start(1);
@@ -232,12 +236,13 @@ fn a_read_of_an_uncached_large_collection_keeps_its_pipeline_order_and_database(
 
 #[test]
 fn a_stale_replica_of_an_emptied_large_set_neither_returns_it_nor_blocks_writes() {
-    // Regression test, found with the Python library `channels_redis`. A read-modify-write retried forever,
-    // because read repair cannot reconcile partial reads of a collection that differ only in whether more
-    // elements follow. Hints and anti-entropy are disabled.
+    // Regression test, found with the Python library `channels_redis`. A read of only some elements of a
+    // large collection also reports whether the collection has other elements. Two replicas differed only in
+    // that flag, which read repair of the requested elements cannot fix, so a read-modify-write was retried
+    // until it timed out. Hints and anti-entropy are disabled here, so that the replica stays stale.
     let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-interval", "0"]);
     let members: String = (0..2_000).map(|member| format!(" {member}")).collect();
-    // With this many keys, the stale node is the primary of some.
+    // With this many keys, node 2, which will become stale, is the primary of at least one of them.
     let (keys, mut client) = (0..24, cluster.client(0));
     client.run("CONSISTENCY ALL");
     keys.clone().for_each(|key| assert_eq!(client.run(&format!("SADD {key}{members}")).integer(), 2_000));

@@ -32,6 +32,7 @@ fn concurrent_increments_through_all_nodes_are_each_applied_once() {
 fn no_acknowledged_increment_is_lost_when_a_node_dies() {
     const PER_CLIENT: usize = 200;
     let mut cluster = Cluster::start(3);
+    // `indeterminate` is the sum of the increments that timed out, and so may or may not have been applied.
     let (acknowledged, indeterminate) = (AtomicI64::new(0), AtomicI64::new(0));
     let clients = [cluster.client(0), cluster.client(1), cluster.client(0), cluster.client(1)];
     let victim = &mut cluster.nodes[2];
@@ -51,7 +52,8 @@ fn no_acknowledged_increment_is_lost_when_a_node_dies() {
                 }
             });
         }
-        // Kill the node mid-run, however fast the machine is.
+        // Kill the node after 100 increments rather than after a fixed time, so that the clients are still
+        // running even on a fast machine.
         while acknowledged.load(Ordering::Relaxed) < 3 * 100 {
             thread::yield_now();
         }
@@ -61,7 +63,7 @@ fn no_acknowledged_increment_is_lost_when_a_node_dies() {
     let value: i64 = cluster.client(1).run("GET hits").text().parse().unwrap();
     assert!(
         (acknowledged..=acknowledged + indeterminate).contains(&value),
-        "{acknowledged} +{indeterminate}: {value}"
+        "the counter is {value}, with {acknowledged} acknowledged and {indeterminate} indeterminate"
     );
     cluster.nodes[2].restart();
     cluster.wait_until_ready();

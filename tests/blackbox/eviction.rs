@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
-/// Writes about one kilobyte per key.
+/// Runs one command for each number in `keys`. `command` builds the command from that number and a value of
+/// one kilobyte.
 fn fill(client: &mut Client, keys: Range<usize>, command: impl Fn(usize, &str) -> String) {
     let value = "v".repeat(1_000);
     let lines: Vec<String> = keys.map(|key| command(key, &value)).collect();
@@ -40,8 +41,10 @@ fn lfu_keeps_keys_read_on_any_node_and_evicts_the_rest_from_all_replicas() {
     clients.pop();
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
-    // Read the oldest keys, on this node only. By the time it has measured its data size, it has also
-    // reported the reads to the other node.
+    // Read the 100 oldest keys through node 0 only, and wait until node 0 has reported those reads to node 1.
+    // A node sends its read counts before it measures its data size, so the test changes `max-data` and waits
+    // for the log line that follows the next measurement. Nothing is evicted yet, because the policy
+    // `volatile-lfu` evicts only keys with a TTL.
     clients[0].run("CONSISTENCY ONE");
     for (limit, line) in [("500kb", "max-data is reached"), ("1gb", "below max-data again")] {
         (0..32).for_each(|_| assert_eq!(count_existing(&mut clients[0], 0..100), 100));

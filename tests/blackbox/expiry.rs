@@ -3,11 +3,13 @@
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
+/// The number of expired keys that the client's node has swept, from `INFO`.
 fn expired_keys(client: &mut Client) -> u64 {
     client.info("stats", "expired_keys").parse().unwrap()
 }
 
-/// No replica may drop an expired collection on its own, because another replica may hold a TTL extension.
+/// No replica may drop an expired collection on its own, because another replica may have received a write
+/// that extends the TTL.
 #[test]
 fn expired_collections_are_deleted_on_every_replica() {
     const KEYS: usize = 100;
@@ -46,7 +48,8 @@ fn expired_keys_are_swept_on_every_replica_once() {
     assert!(clients[0].pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
     let long_lived: Vec<String> = (0..50).map(|key| format!("SET s:{key} value PX 3600000")).collect();
     clients[1].pipeline(&long_lived);
-    // This key is overwritten before it expires, so only its expiry index entry is removed.
+    // This key is overwritten before it expires. The sweeper only removes its entry from the index of expiry
+    // times, and does not count the key as expired.
     clients[2].run("SET e:0 again");
     eventually("every node has swept the expired keys", || {
         let swept: Vec<u64> = clients.iter_mut().map(expired_keys).collect();

@@ -1,5 +1,6 @@
-//! Node health: whether a node can serve requests, whether it will soon fail to, and whether it is safe to
-//! stop another node. `gyre status`, the HTTP health check, INFO and the metrics must agree.
+//! Node health: whether a node can serve requests, whether a problem such as a full disk is imminent, and
+//! whether the cluster can tolerate stopping a node. `gyre status`, the HTTP health check, `INFO` and the
+//! metrics must all report the same state.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use crate::operator::http_get;
 use crate::support::cluster::seeds;
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, ports};
 
-/// The health state that INFO reports.
+/// The health state that `INFO` reports.
 fn health_state(client: &mut Client) -> String {
     client.info("gyre", "health")
 }
@@ -50,8 +51,8 @@ fn a_node_is_healthy_only_while_all_slots_have_a_quorum() {
     assert_eq!(nodes[0].cluster_info().unwrap().0, "fail");
 }
 
-/// The health state must not wait for the gossip failure detector, which takes longer to mark frozen peers as
-/// down.
+/// Requests are rejected as soon as the links to frozen peers have stalled. The health state must change at
+/// the same time, although the gossip failure detector takes longer to mark those peers as down.
 #[test]
 fn health_is_unavailable_as_soon_as_frozen_peers_cause_rejections() {
     let cluster = Cluster::start(3);
@@ -63,8 +64,8 @@ fn health_is_unavailable_as_soon_as_frozen_peers_cause_rejections() {
         Reply::Error(error) if error.starts_with("UNAVAILABLE") => Ok(()),
         reply => Err(reply),
     });
-    // Workers detect unresponsive peers independently, so allow time for the other worker to publish its
-    // state.
+    // Each of the node's two workers detects unresponsive peers on its own. Allow time for both to report
+    // them in the shared statistics, from which the health state is computed.
     std::thread::sleep(Duration::from_millis(200));
     assert_eq!(health_state(&mut client), "unavailable");
     for node in &cluster.nodes[1..] {

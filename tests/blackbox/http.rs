@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use crate::support::cluster::seeds;
 use crate::support::{Node, Reply, eventually, ports};
 
-/// An HTTP response, with lowercase header names.
+/// An HTTP response. `head` holds the status line and the headers, whose names are in lowercase.
 #[derive(Debug)]
 struct HttpResponse {
     status: u16,
@@ -217,6 +217,7 @@ fn the_web_page_shows_the_cluster_only_to_authorized_users() {
     assert_eq!(admin.run("AUTH secret"), Reply::ok());
     assert_eq!(admin.run("ACL SETUSER a on >b ~* +@all -@admin"), Reply::ok());
     let status = |headers: &[&str]| send(http_ports[0], "GET", "/overview", headers, b"").status;
+    // `YTpi` is the Base64 encoding of `a:b`: the user `a` with the password `b`.
     let authorization = "Authorization: Basic YTpi";
     assert_eq!((status(&[]), status(&[authorization])), (401, 403));
     assert_eq!(admin.run("ACL SETUSER a resetkeys -@all +gyre|overview"), Reply::ok());
@@ -284,7 +285,7 @@ fn an_upload_is_authorized_again_when_its_body_has_arrived() {
     let mut stream = TcpStream::connect(("127.0.0.1", http_ports[0])).unwrap();
     let head = "PUT /kv/k HTTP/1.1\r\nHost: localhost\r\nAuthorization: Basic YTpi\r\nExpect: 100-continue";
     write!(stream, "{head}\r\nContent-Length: 1\r\nConnection: close\r\n\r\n").unwrap();
-    // The server sends this once it has authorized the request and reads the body.
+    // The server sends `100 Continue` once it has authorized the request and is waiting for the body.
     stream.read_exact(&mut [0; "HTTP/1.1 100 Continue\r\n\r\n".len()]).unwrap();
     assert_eq!(admin.run("ACL DELUSER a"), Reply::Integer(1));
     stream.write_all(b"v").unwrap();
@@ -321,6 +322,7 @@ fn a_burst_of_connections_does_not_exceed_the_limit() {
             && stream.read(&mut [0; 1]).is_ok_and(|bytes| bytes == 1)
     };
     let served = streams.iter().filter(is_served).count();
+    // The limit on HTTP connections is a quarter of `maxclients`.
     assert!((1..=10).contains(&served), "{served} connections were served");
 }
 
@@ -329,7 +331,7 @@ fn unread_key_listings_count_against_the_memory_budget() {
     let (nodes, ports, _dir) = start(1, &[]);
     let script = "for i = 1, 100 do redis.call('set', string.rep('-', 60000) .. i, 1) end";
     assert_eq!(nodes[0].client().call(&[b"EVAL", script.as_bytes(), b"0"]), Reply::Null);
-    // Each response has 18 MB, and the budget is 640 MiB.
+    // Each response is 18 MB long, so 60 unread responses would exceed the memory budget of 640 MiB.
     let request = |_| {
         let mut stream = TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
         stream.write_all(b"GET /kv?limit=1000 HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();

@@ -1,4 +1,5 @@
-//! Import from and export to Redis's RDB and AOF files. `compat/dumps.py` does the same against real servers.
+//! Importing Redis's RDB and AOF files, and exporting RDB files. In this file, a *log* is an AOF file, and a
+//! *dump* or *snapshot* is an RDB file. `compat/dumps.py` tests import and export against real Redis servers.
 
 use std::fs;
 use std::io::Write;
@@ -169,8 +170,8 @@ fn keys_derived_from_a_skipped_key_are_skipped_too() {
 fn an_interrupted_import_is_reported_and_leaves_no_partially_replayed_log() {
     let cluster = Cluster::start(1);
     let (node, temp_dir) = (&cluster.nodes[0], tempfile::tempdir().unwrap());
-    // This exceeds the buffers of the pipe and the importer, so some batches have been replayed when the
-    // write returns.
+    // The log is larger than the buffers of the pipe and the importer together. So when `write_all` returns,
+    // the importer has already replayed some batches of commands.
     let mut lines = vec!["SET token v PXAT 4102444800000".to_string()];
     lines.resize(5_000, format!("APPEND text{} x", "-".repeat(200)));
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
@@ -280,7 +281,8 @@ fn only_the_last_file_may_be_truncated_and_an_invalid_file_writes_no_key() {
     let warnings = String::from_utf8_lossy(&truncated_import.stderr);
     assert!(warnings.contains("is truncated") && warnings.contains("has no EXEC"), "{warnings}");
     assert_eq!(client.run("PEXPIRETIME k"), Reply::Integer(4_102_444_800_000));
-    // A database index that the cluster lacks does not affect keys in other databases.
+    // A key in a database that the cluster does not have causes an error, but the keys in other databases are
+    // still imported.
     let mut lines = vec!["SET other 1 PXAT 4102444800000"; 1_000];
     lines.extend(["SELECT 99", "SET beyond 1"]);
     write_aof(&path_of("stops"), &lines);

@@ -1,5 +1,5 @@
-//! Large values on three nodes: writing them may be slow but always succeeds, and memory use is proportional
-//! to their size.
+//! Large values in a cluster of three nodes. Writing such a value may be slow but always succeeds, and a
+//! node's memory use is proportional to the size of the value.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -9,16 +9,18 @@ use crate::support::client::encode;
 use crate::support::{Cluster, Reply, eventually_equals};
 
 const MEGABYTE: usize = 1_000_000;
-/// A node's memory use excluding the value: memtables, caches and the process itself.
+/// The most memory that a node may use apart from the value: for memtables, caches and the process itself.
 const BASELINE_BYTES_MAX: usize = 450 * MEGABYTE;
-/// The maximum number of copies of a value in a node's memory. Three are usual: one received, one read and
-/// one sent. On a busy machine the value reaches a replica late; hinted handoff or anti-entropy then delivers
-/// it again, which takes two more copies.
+/// The maximum number of copies of a value in a node's memory. A node usually has three: the copy that it
+/// received, a copy that it read from its store, and a copy that it is sending. On a busy machine, the value
+/// can reach a replica so late that hinted handoff or anti-entropy delivers it again, which takes two more
+/// copies.
 const COPIES_MAX: usize = 6;
-/// The request timeout of a production node, which matches what Redis clients expect.
+/// Sets the request timeout to that of a production node, which is about as long as Redis clients are
+/// prepared to wait. Test nodes otherwise have a longer timeout.
 const FLAGS: &[&str] = &["--request-timeout-ms", "5000"];
 
-/// Each of these tests saturates both cores and the disk, so concurrent tests would distort each other's
+/// Each of these tests saturates the CPU and the disk, so concurrent tests would distort each other's
 /// measurements.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
@@ -66,7 +68,8 @@ fn many_concurrent_megabyte_values_are_all_accepted() {
             });
         }
     });
-    // A quorum has the keys, but this node may be the third replica.
+    // A write is acknowledged once two of the three replicas have it. Node 0 may be the remaining replica, so
+    // its key count can lag briefly.
     eventually_equals("all keys are counted", &Reply::Integer(271), || cluster.client(0).run("DBSIZE"));
 }
 

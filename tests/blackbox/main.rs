@@ -1,4 +1,5 @@
-//! Black-box tests: real `gyre server` processes on loopback, accessed as an ordinary client.
+//! Black-box tests: they start real `gyre server` processes on the loopback interface, and access them as an
+//! ordinary client would.
 //!
 //! Every node runs in a temporary directory on free ports, and is killed when its test ends. Instead of
 //! sleeping, each step polls for the state that it needs, with a timeout ([`support::eventually`]).

@@ -2,14 +2,15 @@
 
 use crate::support::{Client, Node, Reply};
 
-/// The default budget for caches and memtables in a 512 MB container.
+/// The value that the `memory` setting has by default in a 512 MB container. It limits the caches and
+/// memtables.
 const MEMORY: &str = "192mb";
-/// The container's memory, minus the kernel's share.
+/// The container's 512 MB, minus the memory that the kernel needs on behalf of the process.
 const RESIDENT_BYTES_MAX: u64 = 448 << 20;
 const KEYS: u64 = 400_000;
 const KEYS_PER_PIPELINE: u64 = 2_000;
 
-/// 500 poorly compressible bytes that identify the key.
+/// A value of 500 bytes that compresses poorly and is different for each key.
 fn value(key: u64) -> String {
     (0..25).map(|part| format!("{:020}", (key + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15 + part))).collect()
 }
@@ -22,7 +23,8 @@ fn set_all(client: &mut Client, keys: u64) {
     }
 }
 
-/// Reads every `step`th key. Each pipeline is spread over the whole data set.
+/// Reads every `step`th key and checks its value. The keys of each pipeline are spread over the whole data
+/// set.
 fn get_all(client: &mut Client, keys: u64, step: u64) {
     for first in (0..keys / KEYS_PER_PIPELINE).step_by(step as usize) {
         let keys = (first..keys).step_by((keys / KEYS_PER_PIPELINE) as usize);

@@ -2,7 +2,8 @@
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
-/// Starts three nodes that tolerate stalls on a busy machine and log every command as slow.
+/// Starts three nodes that record every command in the slow log. Their stall timeout is long, so that they do
+/// not consider each other unresponsive on a busy machine.
 fn start() -> Cluster {
     let cluster = Cluster::start_with(3, &["--slowlog-log-slower-than", "0", "--stall-timeout-ms", "10000"]);
     cluster.wait_until_marked_down(&[]);
@@ -66,7 +67,8 @@ fn a_monitor_sees_each_command_of_every_node_once_and_no_password() {
     let mut monitor = cluster.client(0);
     assert_eq!([monitor.run("MONITOR"), monitor.run("MONITOR")], [Reply::ok(), Reply::ok()]);
     for mut client in cluster.clients() {
-        // The GET has to wait for the SET.
+        // The `GET` has to wait for the `SET` of the same key, but must still be shown only once. As in
+        // Redis, `MONITOR` omits administrative commands such as `CONFIG`.
         client.pipeline(&["SET k v", "GET k", "CONFIG GET port", "AUTH secret"].map(String::from));
         assert_eq!([(); 3].map(|()| next_command(&mut monitor)), ["SET k v", "GET k", "AUTH (redacted)"]);
     }

@@ -13,7 +13,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, node, ports};
 
-/// Returns the error output of a `gyre server` that fails to start.
+/// Runs `gyre server` with a configuration file that contains `config_text`, and with these flags and
+/// environment variables. The server must fail to start. Returns its error output.
 fn startup_error(file: &str, flags: &[&str], variables: &[(&str, &str)]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("gyre.toml");
@@ -86,7 +87,8 @@ fn settings_come_from_file_and_environment_and_flags_and_change_at_run_time() {
 fn a_node_listens_on_every_address_it_is_given() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
-    // The last address is in a range reserved for documentation, so no machine has it.
+    // The last address is in a range reserved for documentation, so no machine has it. As in Redis, the
+    // prefix `-` makes an address optional.
     node.start(&["--bind", "127.0.0.1 127.0.0.2 -192.0.2.1"]);
     node.client_when_ready();
     for host in ["127.0.0.1", "127.0.0.2"] {
@@ -128,10 +130,12 @@ fn clients_cannot_exhaust_the_file_descriptors_of_the_store() {
     node.start(&["--requirepass", "p"]);
     let mut client = node.client_when_ready();
     client.run("AUTH p");
+    // Of the 700 descriptors, 256 are reserved for SST files, and 256 for peer connections and other uses. A
+    // quarter of the remaining 188 goes to HTTP connections, which leaves 141 for clients.
     assert_eq!(
         client.run("CONFIG GET maxclients").array()[1],
         Reply::bulk("141"),
-        "700 minus two reserves of 256, minus a quarter for HTTP"
+        "`maxclients` must be reduced to fit the limit on open files"
     );
     node.wait_for_log("maxclients has been reduced from 10000 to 141");
     let rejected = client.run("CONFIG SET maxclients 142");
@@ -250,6 +254,7 @@ fn status_and_ring_show_the_cluster() {
     assert_eq!(next_slot, 16384);
 
     cluster.nodes[2].kill();
+    // `gyre status` marks a node with `DN` if it is down, and with `UN` if it is up.
     let down = format!("DN  127.0.0.1:{}", cluster.nodes[2].port);
     let output_of = |command| String::from_utf8(cluster.nodes[1].run_cli(&[command]).stdout).unwrap();
     eventually("the dead node is shown", || {
@@ -301,7 +306,7 @@ struct DevCluster(Child);
 impl Drop for DevCluster {
     fn drop(&mut self) {
         if self.0.try_wait().unwrap().is_none() {
-            // On SIGTERM it stops its nodes. SIGKILL would orphan them.
+            // On SIGTERM, `gyre dev` stops its nodes. SIGKILL would leave them running.
             let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
             let _ = self.0.wait();
         }
@@ -309,8 +314,8 @@ impl Drop for DevCluster {
 }
 
 impl DevCluster {
-    /// Starts three nodes on ports from `first`, with `flags`. Also returns the printed connection
-    /// instructions.
+    /// Runs `gyre dev` with `flags` and three nodes, on consecutive ports from `first_port`. Returns the
+    /// process and the connection instructions that it printed.
     fn start(dir: &Path, first_port: u16, flags: &[&str]) -> (DevCluster, String) {
         let mut command = node::gyre();
         command.args(["dev", "--nodes", "3", "--port", &first_port.to_string(), "--dir"]).arg(dir);
@@ -356,7 +361,7 @@ fn gyre_dev_with_tls_prints_working_connection_flags() {
         String::from_utf8(output.stdout).unwrap()
     };
     assert_eq!(run_subcommand("status").matches("UN ").count(), 3);
-    // This command queries every node.
+    // `gyre hot` connects to every node, so it shows that the flags work for all of them.
     run_subcommand("hot");
     assert!(Client::connect(first_port).try_run("PING").is_err());
 }

@@ -132,7 +132,7 @@ fn a_flush_reaches_a_node_that_was_down() {
     assert_eq!(client.run("GET key:0"), Reply::Null);
     assert_eq!(client.run("GET after"), Reply::bulk("v"));
     assert_eq!(client.run("DBSIZE"), Reply::Integer(1));
-    // Its local replica is flushed too.
+    // The flush has also deleted the keys in the restarted node's own store, which reads at level ONE show.
     client.run("CONSISTENCY ONE");
     eventually("the node's local keys are flushed", || {
         let remaining: Vec<usize> =
@@ -153,5 +153,5 @@ fn requests_do_not_wait_for_a_stopped_node() {
     assert_eq!(client.run("SET k w"), Reply::Error("UNAVAILABLE needed 3 alive 2".into()));
     cluster.nodes[1].restart();
     cluster.wait_until_ready();
-    eventually_equals("ALL is served again", &Reply::ok(), || client.run("SET k w"));
+    eventually_equals("a write at level ALL succeeds again", &Reply::ok(), || client.run("SET k w"));
 }

@@ -1,4 +1,5 @@
-//! Clients that pipeline deeply or read slowly receive every reply, and use bounded server memory.
+//! A client that sends very long pipelines or reads slowly receives every reply, and the server's memory use
+//! stays bounded.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -6,7 +7,8 @@ use std::time::Duration;
 use crate::support::client::encode;
 use crate::support::{Client, Cluster, Reply};
 
-/// A node's memory limit while it serves any pipeline: a fraction of the total size of the replies.
+/// The most memory that a node may use in these tests. It is much less than the total size of the replies to
+/// a pipeline.
 const PEAK_BYTES_MAX: u64 = 600 << 20;
 
 fn command(line: &str) -> Vec<u8> {
@@ -33,7 +35,8 @@ fn replies_larger_than_the_memory_are_sent_as_the_client_reads() {
     let mut client = cluster.client(0);
     let value = vec![b'v'; 10 << 20];
     assert_eq!(client.call(&[b"SET", b"m", &value]), Reply::ok());
-    // The preceding small replies must not cause all the large reads to start at once.
+    // The first 300 replies are tiny. The server must not conclude that the later replies will be small too,
+    // and start all the large reads at once.
     client.send_raw(&command("GET none").repeat(300)).unwrap();
     client.send_raw(&command("GET m").repeat(200)).unwrap();
     client.send_raw(&command("GETRANGE m 0 -1").repeat(50)).unwrap();

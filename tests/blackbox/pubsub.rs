@@ -11,8 +11,8 @@ fn bulks(parts: &[&str]) -> Vec<Reply> {
     parts.iter().map(|part| Reply::bulk(part)).collect()
 }
 
-/// Sends the (un)subscribe command `line` and reads `names` confirmations. Returns the last subscription
-/// count.
+/// Sends the subscribe or unsubscribe command `line`, and reads `name_count` confirmations, one for each
+/// channel or pattern. Returns the subscription count in the last confirmation.
 fn update_subscriptions(client: &mut Client, line: &str, name_count: usize) -> i64 {
     client.send_raw(format!("{line}\r\n").as_bytes()).unwrap();
     let command = line.split(' ').next().unwrap().to_lowercase();
@@ -73,8 +73,9 @@ fn a_message_reaches_subscribers_at_every_node() {
     assert_eq!(publishers[0].run("PUBSUB CHANNELS"), Reply::Array(vec![]));
 }
 
-/// Channels have replicas, like keys. With a replication factor of one, most nodes must ask another node for
-/// a channel's subscribers.
+/// A channel name hashes to a slot like a key, and the replicas of that slot track which nodes have
+/// subscribers. With a replication factor of one, the publisher's node is not the replica of most channels,
+/// so their messages must pass through another node.
 #[test]
 fn messages_of_one_connection_and_channel_arrive_in_order_across_nodes() {
     let mut rounds = HashMap::new();
@@ -149,7 +150,8 @@ fn messages_are_delivered_while_a_node_is_down_and_after_it_restarts() {
     cluster.nodes[1].restart();
     let mut restarted = cluster.nodes[1].client_when_ready();
     cluster.wait_until_ready();
-    // Each peer has either announced its subscriptions to this node by now, or is sent every message.
+    // The restarted node cannot miss a subscriber: until a peer has announced its subscriptions again, the
+    // node sends every message to that peer.
     restarted.run("PUBLISH news back");
     restarted.run("PUBLISH other-news back");
     let mut received = Vec::new();
@@ -161,8 +163,8 @@ fn messages_are_delivered_while_a_node_is_down_and_after_it_restarts() {
     eventually_equals("the subscriber is counted", &Reply::Integer(1), || restarted.run("PUBLISH news x"));
 }
 
-/// Channels are placed on the ring like keys, so the join moves some of them to the new node, together with
-/// their subscriber state.
+/// Channels are placed on the ring like keys. The joining node therefore becomes the replica of some
+/// channels, and has to learn which nodes subscribe to them.
 #[test]
 fn no_message_is_missed_while_a_node_joins() {
     let mut cluster = Cluster::start_with(2, &["--replication-factor", "1"]);
@@ -191,7 +193,8 @@ fn no_message_is_missed_while_a_node_joins() {
     }
 }
 
-/// While a channel's only replica is down, no node tracks its subscriber count.
+/// While a channel's only replica is down, no node knows the channel's total number of subscribers. Messages
+/// must still be delivered.
 #[test]
 fn a_channel_works_while_its_only_replica_is_down() {
     let mut cluster = Cluster::start_with(3, &["--replication-factor", "1"]);

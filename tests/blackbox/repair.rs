@@ -35,7 +35,8 @@ fn a_manual_repair_runs_anti_entropy_and_reports_its_completion() {
     let sessions: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
     assert!(sessions >= 3, "each of the three pairs must complete a session: {sessions}");
 
-    // Repair one slot across its replicas, then all the ranges of one node.
+    // First repair one slot on all of its replicas, which takes three sessions. Then repair all slots of node
+    // 0, which takes one session with each of its two peers.
     repair(&cluster, 0, &["--slot", "77"]);
     repair(&cluster, 0, &[]);
     let sessions_afterward: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();

@@ -15,7 +15,7 @@ fn exists(client: &mut Client, script: &str) -> bool {
     client.run(&format!("SCRIPT EXISTS {}", sha1hex(script.as_bytes()))).array() == [Reply::Integer(1)]
 }
 
-/// The name of the script that FUNCTION STATS shows as running.
+/// The name of the script that `FUNCTION STATS` shows as running.
 fn running_script(client: &mut Client) -> Option<String> {
     Some(client.run("FUNCTION STATS").field("running_script")?.field("name")?.clone().text())
 }
@@ -74,10 +74,11 @@ fn eval_caches_a_bounded_number_of_scripts_and_none_that_does_not_compile() {
 fn an_endless_script_is_visible_at_every_node_and_ends_with_its_client() {
     let cluster = Cluster::start(3);
     let mut observer = cluster.client(2);
-    // At least one of the two scripts runs on a node other than the one its client is connected to.
+    // The script is sent once through each of two nodes. It always runs on the primary of `k`, so at least
+    // once it runs on a node other than the one that its client is connected to.
     for node in 0..2 {
         let mut client = cluster.client(node);
-        // The PING stays queued behind the script, and must not keep the node from noticing the disconnect.
+        // The `PING` stays queued behind the script, and must not keep the node from noticing the disconnect.
         let requests =
             [encode(&[b"EVAL", ENDLESS_SCRIPT.as_bytes(), b"1", b"k"]), encode(&[b"PING"])].concat();
         client.send_raw(&requests).unwrap();

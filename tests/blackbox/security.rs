@@ -21,7 +21,7 @@ fn commands_require_the_password() {
     assert_eq!(client.call(&[b"AUTH", b"open sesame"]), Reply::ok());
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k v"));
     assert_eq!(client.run("GET k"), Reply::bulk("v"));
-    // A new connection starts unauthenticated, and HELLO can authenticate it too.
+    // A new connection starts unauthenticated, and `HELLO` can authenticate it just as `AUTH` can.
     let mut other = node.client();
     assert_eq!(other.run("GET k"), expected_error);
     other.call(&[b"HELLO", b"2", b"AUTH", b"default", b"open sesame"]).array();
@@ -31,7 +31,8 @@ fn commands_require_the_password() {
 /// A non-loopback address of this machine, if it has one.
 fn non_loopback_address() -> Option<std::net::IpAddr> {
     let socket = UdpSocket::bind(("0.0.0.0", 0)).unwrap();
-    // Sends nothing: it only picks the local address of the route.
+    // Connecting a UDP socket sends no packet. It only selects the local address from which the destination
+    // would be reached.
     socket.connect(("198.51.100.1", 9)).ok()?;
     Some(socket.local_addr().unwrap().ip()).filter(|address| !address.is_loopback())
 }
@@ -113,7 +114,8 @@ fn a_web_page_cannot_run_commands() {
         ] {
             let mut browser = node.client();
             browser.send_raw(format!("{request_head}{payload}").as_bytes()).unwrap();
-            // Expect only EOF, or a reset because the server did not read the whole request.
+            // The server must close the connection without a reply. The client sees EOF, or a reset if the
+            // server did not read the whole request.
             assert!(browser.read_until_close().unwrap_or_default().is_empty(), "{request_head}");
         }
         assert_eq!(client.run("KEYS *"), Reply::Array(vec![Reply::bulk("mine")]));

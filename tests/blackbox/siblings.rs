@@ -1,4 +1,9 @@
-//! `VC.GET`, `VC.SET` and `VC.DEL`: replies, errors, other commands on keys with siblings, and node crashes.
+//! `VC.GET`, `VC.SET` and `VC.DEL`: their replies and errors, the effect of other commands on keys with
+//! siblings, and node crashes.
+//!
+//! A causal context *covers* the values that `VC.GET` returned with it, and a write with that context
+//! replaces exactly those values. A *plain* command or value is one that does not use a context, as with
+//! `SET`.
 
 use crate::support::cart::{CartCluster, NetworkEvent, Side, run_cart_example};
 use crate::support::{Client, Cluster, Reply};
@@ -186,7 +191,7 @@ fn replies_match_in_resp2_and_resp3_and_the_command_table_lists_the_commands() {
     set(client, "k", "", "v");
     let resp2_reply = client.run("VC.GET k");
     client.send_raw(b"HELLO 3\r\n").unwrap();
-    // Skip the reply to HELLO, a map, by reading up to the PONG.
+    // Skip the reply to `HELLO`, which is a map, by reading everything up to the reply to `PING`.
     let mut send_requests = || client.send_raw(b"PING\r\nVC.GET k\r\n").unwrap();
     send_requests();
     loop {
@@ -204,11 +209,12 @@ fn replies_match_in_resp2_and_resp3_and_the_command_table_lists_the_commands() {
     assert_eq!(info[0].clone().array()[1], Reply::Integer(2));
 }
 
-/// Emulates a network partition by killing processes: only one side runs at a time, so neither sees the
-/// other's writes.
+/// Emulates a network partition by killing processes. Only the nodes on one side of the partition run at a
+/// time, so neither side sees the other's writes.
 struct EmulatedPartition {
     cluster: Cluster,
     is_partitioned: bool,
+    /// The side whose nodes are running.
     side: Side,
 }
 
@@ -245,7 +251,7 @@ impl CartCluster for EmulatedPartition {
         }
         let mut client = self.cluster.client(if side == Side::Right { 1 } else { 0 });
         if self.is_partitioned {
-            // A single node cannot form a quorum of three replicas.
+            // The left side has only one of the three replicas, so it cannot form a quorum.
             assert_eq!(client.run("CONSISTENCY ONE"), Reply::ok());
         }
         client

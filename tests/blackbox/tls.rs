@@ -38,7 +38,8 @@ impl TlsNode {
         server
     }
 
-    /// Returns the reply to PING for a client that presents the given certificate, if any.
+    /// Connects with the client certificate `identity`, or without one if it is `None`, and returns the reply
+    /// to `PING`.
     fn ping(&self, identity: Option<&CertificateFiles>) -> Result<String, String> {
         let ping = || TlsClient::connect(self.port, &self.authority, identity)?.request("PING");
         ping().map_err(|error| error.to_string())
@@ -74,7 +75,7 @@ fn an_unfinished_handshake_times_out_and_blocks_no_other_client() {
     let server = TlsNode::start(&["--tls-auth-clients", "no", "--maxclients", "20"]);
     let mut stalled_clients: Vec<TcpStream> =
         (0..10).map(|_| TcpStream::connect(("127.0.0.1", server.port)).unwrap()).collect();
-    // The beginning of a ClientHello.
+    // Each client sends only the first bytes of a TLS `ClientHello` message.
     stalled_clients.iter_mut().for_each(|client| client.write_all(&[22, 3, 1, 2, 0, 1]).unwrap());
     assert_eq!(server.ping(None).unwrap(), "+PONG");
     let mut plain = Client::connect(server.port);
@@ -117,7 +118,7 @@ fn certificates_are_renewed_under_load() {
         });
     };
     thread::scope(|scope| {
-        // One long-lived connection and many short-lived ones.
+        // Generate load with one long-lived connection and many short-lived ones.
         scope.spawn(|| {
             let mut long_lived = connect();
             while !is_done.load(Ordering::Relaxed) {
@@ -131,7 +132,7 @@ fn certificates_are_renewed_under_load() {
         assert_ne!(first, certificates(&renewed.cert)[0]);
         wait_for_certificate(&renewed);
         server.node.wait_for_log("reloaded the TLS certificates");
-        // An invalid file is ignored.
+        // The server ignores an invalid certificate file, and keeps using the previous certificate.
         let good = fs::read(&renewed.cert).unwrap();
         fs::write(&renewed.cert, "no certificate").unwrap();
         server.node.wait_for_log("cannot load the changed TLS certificates: the previous ones remain in use");
@@ -140,7 +141,8 @@ fn certificates_are_renewed_under_load() {
             if reply_count.load(Ordering::Relaxed) > before + 10 { Ok(()) } else { Err(()) }
         });
         fs::write(&renewed.cert, good).unwrap();
-        // Switching files with CONFIG SET is atomic.
+        // A new certificate without its key is rejected and changes nothing. One `CONFIG SET` with both files
+        // switches them atomically.
         let other = server.authority.issue("other");
         let (cert, key) = (path_text(&other.cert), path_text(&other.key));
         let error = connect().request(&format!("CONFIG SET tls-cert-file {cert}")).unwrap();

@@ -1,9 +1,11 @@
-//! Tombstone GC: a tombstone is purged once every replica is known to have it. Deleted data is never
-//! resurrected, not even by a node that was down long enough to become an expired member.
+//! Tombstone GC: a tombstone is *purged* (removed from disk) once every replica is known to have it. Deleted
+//! data is never resurrected, not even by a node that was down long enough to become an expired member.
 //!
-//! The grace period is ten seconds here instead of three days. Other timings are as in production: replicas
-//! check their progress every ten seconds, and before purging rows they wait for another anti-entropy session
-//! that starts twenty seconds later.
+//! The grace period (`tombstone-grace`), the minimum age of a tombstone before it can be purged, is ten
+//! seconds here instead of three days. Purging still takes much longer than that, because two delays cannot
+//! be shortened further. Replicas check only every ten seconds whether the GC watermark can advance. And
+//! after it has advanced, they purge rows only after another anti-entropy session, which must start at least
+//! twenty seconds later.
 
 use std::time::{Duration, Instant};
 
@@ -20,15 +22,16 @@ const FLAGS: &[&str] = &[
     "100000",
     "--ttl-sweep-interval",
     "1",
-    // Members gossip the state of the hints that they hold every sixty rounds.
+    // Tombstone GC must know the age of each member's oldest hint. Members publish that age only once in
+    // sixty gossip intervals, so the interval is shortened.
     "--gossip-interval",
     "250",
-    // As with the defaults, the hint window is shorter than the grace period.
+    // The hint window, the maximum age of a hint, is shorter than the grace period, as it is by default.
     "--hint-window",
     "5",
 ];
 const GRACE: Duration = Duration::from_secs(10);
-/// Upper bound on the time to purge tombstones, on a busy machine.
+/// How long a test waits for tombstones to be purged. It is sufficient for a busy machine.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The output of `gyre status` for node `index`.
@@ -52,7 +55,8 @@ fn wait_until_purged(cluster: &Cluster, nodes: &[usize], keys: u64) {
     }
 }
 
-/// Waits until the replicas agree on a GC watermark, which requires a full anti-entropy pass on each.
+/// Waits until the replicas agree on a GC watermark. Each replica must first complete anti-entropy for all of
+/// its slots.
 fn wait_for_gc_watermark(cluster: &Cluster) {
     let deadline = Instant::now() + PURGE_TIMEOUT;
     while status(cluster, 0)["gc-watermark-age-seconds"].is_null() {
@@ -130,7 +134,8 @@ fn deleted_and_expired_keys_are_purged_from_every_disk_and_can_be_written_again(
 
 #[test]
 fn a_down_node_blocks_tombstone_gc_and_resurrects_no_key() {
-    // Two of four nodes go down, so the other two are not a majority and cannot expire them.
+    // Two of the four nodes go down. The other two are not a majority, so they cannot declare the down nodes
+    // expired members.
     let mut cluster = Cluster::start_with(4, FLAGS);
     let mut client = cluster.client(0);
     set_all(&mut client, 0..400);
@@ -177,14 +182,14 @@ fn a_node_down_for_longer_than_the_grace_period_expires_and_rejoins_empty() {
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
     delete_all(&mut client, 0..300);
-    // The other nodes expire the member and purge without it.
+    // The other two nodes declare node 2 an expired member, and purge the tombstones without waiting for it.
     wait_until_purged(&cluster, &[0, 1], 300);
     let expired_members = |cluster: &Cluster| {
         let nodes = status(cluster, 0)["nodes"].as_array().unwrap().clone();
         nodes.iter().filter(|node| node["expired"] == true).count()
     };
     assert_eq!(expired_members(&cluster), 1);
-    // Its disk holds all the deleted keys and none of the tombstones.
+    // The disk of node 2 still holds the values of all the deleted keys, and none of their tombstones.
     cluster.nodes[2].restart();
     cluster.nodes[2].wait_for_log("DOWN FOR LONGER THAN tombstone-grace");
     cluster.wait_until_ready();

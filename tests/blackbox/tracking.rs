@@ -20,7 +20,8 @@ impl TrackingClient {
         TrackingClient(client)
     }
 
-    /// Returns the reply to `line`, and the keys invalidated before or together with it.
+    /// Runs `line`. Returns its reply, and the keys of all invalidations that arrive before the reply to a
+    /// `PING` that is sent directly after `line`.
     fn run(&mut self, line: &str) -> (Reply, Vec<String>) {
         self.0.send_raw(format!("{line}\r\nPING over\r\n").as_bytes()).unwrap();
         let (mut reply, mut invalidated) = (None, Vec::new());
@@ -42,7 +43,7 @@ impl TrackingClient {
     }
 }
 
-/// The names in an invalidation; `*` for all keys.
+/// The key names in an invalidation message. An invalidation of all keys is returned as the single name `*`.
 fn keys(items: Vec<Reply>) -> Vec<String> {
     let [kind, names] = items.try_into().unwrap();
     assert_eq!(kind, Reply::bulk("invalidate"));
@@ -81,8 +82,8 @@ fn a_write_through_any_node_sends_one_invalidation() {
     assert_eq!(reader.run("PING").1, [""; 0]);
 }
 
-/// Clients with a connection pool rely on this: one connection writes, and another then checks whether its
-/// cache entry is still valid.
+/// Clients with a connection pool rely on this order: they write through one connection, and then immediately
+/// check through another connection whether a cache entry is still valid.
 #[test]
 fn a_write_through_the_same_node_invalidates_before_it_is_acknowledged() {
     let cluster = Cluster::start(3);
@@ -104,7 +105,8 @@ fn a_write_through_the_same_node_invalidates_before_it_is_acknowledged() {
     }
 }
 
-/// A transaction runs on the primary of its first key. With this many keys, each node is the primary of some.
+/// A transaction runs on the primary of its first key. The test uses 40 different first keys, so that each
+/// node runs some of the transactions.
 #[test]
 fn a_transaction_invalidates_its_keys_before_its_reply_on_any_primary() {
     let cluster = Cluster::start(3);
@@ -158,7 +160,8 @@ fn broadcast_mode_invalidates_keys_that_the_client_has_not_read() {
     let expected = ["cart:2", "cart:expiring", "user:1", "user:3", "user:4"].map(String::from).into();
     let mut invalidated = BTreeSet::new();
     eventually_equals("exactly the matching keys are invalidated", &expected, || {
-        // A slow peer causes an invalidation of all keys.
+        // If a peer is slow to report its writes, the node invalidates all keys as a precaution. Ignore such
+        // invalidations.
         invalidated.extend(reader.run("PING").1.into_iter().filter(|key| key != "*"));
         invalidated.clone()
     });
@@ -215,7 +218,8 @@ fn entries_beyond_the_tracking_table_limit_are_invalidated() {
     assert_eq!(cluster.client(0).info("stats", "tracking_total_items"), "100");
 }
 
-/// A RESP2 client has one connection that receives the invalidations of all its other connections.
+/// RESP2 has no push messages, so a RESP2 client dedicates one connection to receiving the invalidations for
+/// all its other connections.
 #[test]
 fn invalidations_can_be_redirected_to_another_connection() {
     let cluster = Cluster::start(2);
@@ -226,7 +230,8 @@ fn invalidations_can_be_redirected_to_another_connection() {
     assert_eq!(reader.run("CLIENT GETREDIR"), Reply::Integer(id));
     let message =
         |names: Reply| Reply::Array(vec![Reply::bulk("message"), Reply::bulk("__redis__:invalidate"), names]);
-    // A busy node may occasionally invalidate all keys.
+    // On a busy machine, the node may occasionally invalidate all keys as a precaution. Skip such
+    // invalidations.
     let mut expect_invalidation = |names: Reply| {
         let mut received = subscriber.receive().unwrap();
         while received != message(names.clone()) {

@@ -17,8 +17,8 @@ fn total_balance(client: &mut Client, accounts: usize) -> i64 {
     values.into_iter().map(|value| value.text().parse::<i64>().unwrap()).sum()
 }
 
-/// Regression test: each stored row used to cause a scan of all the transaction's keys, which blocked a
-/// worker for minutes.
+/// Regression test: a node used to scan all keys of a transaction for each row that it stored. That took
+/// quadratic time, and blocked a worker for minutes.
 #[test]
 fn a_transaction_on_very_many_keys_completes() {
     const KEYS: usize = 150_000;
@@ -120,8 +120,8 @@ fn a_script_takes_two_round_trips_regardless_of_its_commands() {
         (0..RUNS).for_each(|_| run(&mut client));
         peer_requests_served(&cluster) - before
     });
-    // Each other replica receives three messages: prepare, commit and unlock. Forwarding the script from the
-    // client's node to the primary takes one more.
+    // For each script, the two other replicas receive three messages each: prepare, commit and unlock. If the
+    // client's node is not the primary, forwarding the script takes a seventh message.
     let min_cost = costs.min().unwrap();
     assert!(min_cost <= 7 * RUNS, "{min_cost} messages for {RUNS} scripts");
 }
@@ -235,8 +235,8 @@ fn a_loaded_script_runs_on_every_node_and_can_be_killed_from_any_node() {
     assert_eq!(clients[2].run("GET x"), Reply::Null, "the killed script's write must be discarded");
 }
 
-/// Regression test: a blocked client woken by both keys used to wake two others, and in one of 200 rounds the
-/// later of these was served first.
+/// Regression test: a blocked client that was woken by both of its keys used to wake the next two blocked
+/// clients at once. In about one of 200 rounds, the client that had blocked last was then served out of turn.
 #[test]
 #[ignore = "needs a machine that does not stall: make nightly"]
 fn clients_blocked_on_two_keys_are_served_in_fifo_order() {
@@ -251,7 +251,9 @@ fn clients_blocked_on_two_keys_are_served_in_fifo_order() {
             let blocked = format!("blocked_clients:{count}\r");
             assert!((0..100_000).any(|_| producer.run("INFO clients").text().contains(&blocked)));
         }
-        // This command is ordered after the blocked clients' requests to join the wait queue.
+        // Blocked clients wait in a queue on the key's primary. This command pushes nothing, but it reaches
+        // the primary after the clients' requests to join that queue. So its reply shows that all three
+        // clients are queued.
         assert_eq!(producer.run(&format!("RPUSHX {one} 0")), Reply::Integer(0));
         for command in ["MULTI", &format!("RPUSH {one} 1 2"), &format!("RPUSH {other} 3"), "EXEC"] {
             producer.run(command);
@@ -260,7 +262,8 @@ fn clients_blocked_on_two_keys_are_served_in_fifo_order() {
         let popped = popped.map(|(key, element)| Reply::Array(vec![Reply::bulk(key), Reply::bulk(element)]));
         out_of_order += usize::from(waiters.each_mut().map(|waiter| waiter.receive().unwrap()) != popped);
     }
-    // Each blocked client also polls once a second. On a busy machine, a poll may coincide with the push.
+    // Besides waiting to be woken, each blocked client retries its command once a second. On a busy machine,
+    // such a retry may coincide with the push and take an element out of turn.
     assert!(out_of_order <= 1, "in {out_of_order} of {rounds} rounds a client was served out of order");
 }
 
@@ -330,8 +333,10 @@ fn commands_pipelined_after_a_transaction_do_not_affect_its_connection_state() {
     assert!(client.run("CLIENT INFO").text().contains(" db=2 "));
 }
 
-/// If a transaction writes a numeric value, the key's primary must take part in the prepare phase. The
-/// preceding quorum read may not have included that primary, which can therefore still be stale.
+/// Node 2 misses writes to keys of which it is a replica, and in some cases the primary. A stale replica
+/// rejects a transaction, and the quorum reads of the retries may never query and repair that replica. The
+/// transactions must succeed without waiting for anti-entropy, which is disabled, or for hinted handoff,
+/// which is slowed down.
 #[test]
 fn a_transaction_repairs_a_primary_that_has_missed_a_write() {
     let mut cluster = Cluster::start_with(3, &["--repair-interval", "0", "--hint-replay-rate", "1"]);

@@ -1,5 +1,5 @@
-//! ACL users are cluster-wide: every node enforces the same rules immediately, after restarts, and while
-//! isolated.
+//! ACL users are cluster-wide: a change of their rules takes effect on every node immediately. A node also
+//! enforces the rules after a restart, even if it cannot reach any other node.
 
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
@@ -37,7 +37,8 @@ fn transactions_and_scripts_are_authorized_on_any_primary() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~app:* +@all");
-    // Each key has one of the three nodes as its primary.
+    // A script runs on the primary of its first key. Using twelve keys makes the scripts run on different
+    // nodes.
     for key in 0..12 {
         for client in &mut logged_in(&cluster, "p") {
             let script = format!("return redis.call('SET', KEYS[1], 'v') and redis.call('GET', 'x{key}')");
@@ -57,7 +58,7 @@ fn transactions_and_scripts_are_authorized_on_any_primary() {
             assert!(client.run("EXEC").error().starts_with("EXECABORT"));
         }
     }
-    // EXEC authorizes the queued commands again.
+    // `EXEC` authorizes the queued commands again.
     let mut client = logged_in(&cluster, "p").remove(1);
     client.run("MULTI");
     client.run("SET app:1 a");

@@ -1,12 +1,13 @@
-//! `WAIT` counts the replicas that have a connection's writes, for every kind of command and wherever it ran.
+//! `WAIT` counts the replicas that have a connection's writes, for every kind of write command and whichever
+//! node executed the command.
 
 use std::time::{Duration, Instant};
 
 use crate::support::client::encode;
 use crate::support::{Client, Cluster, Reply};
 
-/// One request, or several in a pipeline, for each path that a write can take. `@` stands for a key; the list
-/// `@:full` has elements.
+/// One entry for each path that a write can take through the server. An entry is one request, or a pipeline
+/// of several. `@` is replaced with a key name, and `@:full` is a list that has been filled beforehand.
 const WRITES: &[&[&str]] = &[
     &["SET @ v"],
     &["SETEX @ 100 v"],
@@ -24,7 +25,8 @@ const WRITES: &[&[&str]] = &[
     &["VC.SET @  v"],
 ];
 
-/// Sends `requests` for `key`, none of which may fail. Two spaces in a row enclose an empty argument.
+/// Sends `requests`, with `@` replaced by `key`, and asserts that none of them fails. Two spaces in a row
+/// enclose an empty argument.
 fn write(client: &mut Client, requests: &[&str], key: &str) {
     let lines: Vec<String> = requests.iter().map(|request| request.replace('@', key)).collect();
     let encoded = |line: &String| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
@@ -60,7 +62,7 @@ fn tag_with(cluster: &Cluster, predicate: impl Fn(&[usize]) -> bool) -> String {
 /// One test case (connection, key and requests) for each of `nodes` and each kind of write.
 fn cases(cluster: &Cluster, nodes: &[usize], tag: &str) -> Vec<(Client, String, &'static [&'static str])> {
     let mut setup = cluster.client(0);
-    // The script and the lists are on all replicas before any fault.
+    // Write the script and the lists to all replicas, before the test freezes or kills a node.
     setup.run("CONSISTENCY ALL");
     write(&mut setup, &["EVAL redis.call('set',KEYS[1],1) 1 @"], tag);
     let mut cases = Vec::new();
@@ -77,7 +79,8 @@ fn cases(cluster: &Cluster, nodes: &[usize], tag: &str) -> Vec<(Client, String, 
 #[test]
 fn a_frozen_replica_is_counted_only_after_it_has_thawed() {
     let cluster = Cluster::start_with(3, &["--request-timeout-ms", "60000", "--stall-timeout-ms", "50000"]);
-    // `primary` is the primary of the keys, and `other` forwards to it. Each node is frozen once.
+    // `primary` is the primary of the keys, and `other` forwards commands to it. Each of the three nodes
+    // takes the role of `frozen` once.
     for (primary, other, frozen) in [(0, 1, 2), (1, 2, 0), (2, 0, 1)] {
         let tag = tag_with(&cluster, |replica_nodes| replica_nodes[0] == primary);
         let mut cases = cases(&cluster, &[primary, other], &tag);
@@ -100,8 +103,9 @@ fn a_healthy_cluster_reaches_all_replicas_after_many_contended_writes() {
         for number in 0..6 {
             let mut client = cluster.client(number % 3);
             scope.spawn(move || {
-                // Overlapping transactions with different first keys are grouped, retried and routed to one
-                // node.
+                // These transactions share keys but have different first keys, so they start on different
+                // nodes and conflict. That exercises group commit, retries, and the routing of repeatedly
+                // conflicting transactions to a single node.
                 let transaction = format!("MSET k{number} v k{} v shared v", (number + 1) % 6);
                 for _ in 0..50 {
                     write(&mut client, &[&transaction, "INCR n", "INCR n", "SADD set m", "SREM set m"], "");

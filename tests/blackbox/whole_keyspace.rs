@@ -6,7 +6,7 @@ use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals
 
 const KEYS: usize = 1500;
 
-/// Runs a full SCAN and returns how often each key was returned.
+/// Runs a full SCAN with `options`, and counts how many times each key appears in the replies.
 fn scan(client: &mut Client, options: &str) -> BTreeMap<String, usize> {
     let mut seen = BTreeMap::new();
     let mut cursor = "0".to_string();
@@ -128,7 +128,8 @@ fn flushdb_empties_one_database_on_all_nodes() {
     clients[2].run("SET k:0 other");
     assert_eq!(clients[1].run("FLUSHDB"), Reply::ok());
     assert_eq!(clients[0].run("GET k:0"), Reply::Null);
-    // A quorum has flushed, but the third node may still count its old keys.
+    // FLUSHDB replies once a quorum has applied it. The third node may not have applied it yet, so DBSIZE may
+    // briefly still count the old keys.
     eventually("no key is counted", || match clients[0].run("DBSIZE") {
         Reply::Integer(0) => Ok(()),
         other => Err(other),

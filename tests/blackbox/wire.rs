@@ -1,4 +1,4 @@
-//! Malformed and very large input.
+//! Tests how a node handles malformed and very large input from the network.
 
 use crate::support::{Client, Cluster, Reply, eventually_equals};
 
@@ -19,8 +19,8 @@ fn hostile_bytes_get_redis_errors_and_a_closed_connection() {
     ];
     for (bytes, error) in cases {
         let mut client = cluster.client(0);
-        // The preceding command still gets its reply. The server may close the connection before it has read
-        // all the input.
+        // The PING that precedes the malformed bytes must still get its reply. Sending those bytes may fail,
+        // because the server may close the connection before it has read all of them.
         client.send_raw(b"*1\r\n$4\r\nPING\r\n").unwrap();
         let _ = client.send_raw(bytes);
         let prefix = String::from_utf8_lossy(&bytes[..bytes.len().min(30)]);
@@ -35,7 +35,8 @@ fn the_peer_port_survives_garbage_input() {
     let cluster = Cluster::start(2);
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 4096], b"*1\r\n$4\r\nPING\r\n", &[0; 100_000]] {
         let mut outsider = Client::try_connect(("127.0.0.1", cluster.nodes[0].peer_port)).unwrap();
-        // The server may close the connection mid-send, and its reply is irrelevant.
+        // Errors are ignored, because the server may close the connection while the bytes are still being
+        // sent. The server's reply does not matter either.
         let _ = outsider.send_raw(bytes);
         outsider.finish_sending();
         let _ = outsider.read_until_close();

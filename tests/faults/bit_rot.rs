@@ -18,7 +18,7 @@ fn key(number: usize) -> String {
 }
 
 fn value(number: usize) -> String {
-    // Nearly incompressible, so that a block holds few rows.
+    // The value is nearly incompressible, so that each block of an SST file holds only a few rows.
     (0..8u64)
         .map(|part| format!("{:016x}", (number as u64 + part).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
         .collect()
@@ -34,6 +34,7 @@ fn largest_sst_file(dir: &Path) -> PathBuf {
     sst_files(dir).max_by_key(|sst_file| sst_file.metadata().unwrap().len()).unwrap()
 }
 
+/// Flips one bit at each of the given positions, which are percentages of the file's length.
 fn flip_bits(file: &Path, percentages: &[u64]) {
     let opened = OpenOptions::new().read(true).write(true).open(file).unwrap();
     let length = opened.metadata().unwrap().len();
@@ -62,8 +63,9 @@ fn flipped_bits_are_repaired_from_other_replicas_while_the_node_runs() {
     cluster.nodes[2].kill();
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
-    // Corrupt the file while the node is down. A running node counts its keys in the background, which caches
-    // the blocks and would hide the corruption.
+    // Corrupt the file while the node is down. A running node counts its keys in the background, which loads
+    // the file's blocks into the block cache. It would then keep reading the intact cached blocks, and never
+    // notice the corruption.
     cluster.nodes[2].kill();
     flip_bits(&largest_sst_file(&cluster.nodes[2].store_dir()), &[10, 40, 70]);
     cluster.nodes[2].restart();
@@ -113,7 +115,8 @@ fn a_single_node_salvages_readable_rows_and_logs_the_data_loss() {
     node.kill();
     flip_bits(&largest_sst_file(&node.store_dir()), &[10, 40, 70]);
     node.restart();
-    // The node counts its keys, and so detects the corruption without a client request.
+    // The node reads its files in the background to count its keys, so it detects the corruption without a
+    // client request.
     node.wait_for_log("ROWS THAT COULD NOT BE READ ARE LOST");
     let mut client = node.client_when_ready();
     let mut remaining = 0;
@@ -131,7 +134,8 @@ fn a_single_node_salvages_readable_rows_and_logs_the_data_loss() {
     assert_eq!(client.run("DBSIZE"), Reply::Integer(i64::try_from(KEYS).unwrap()));
 }
 
-/// If corruption prevents startup, the node names the file and prints recovery instructions, which work.
+/// If corruption prevents startup, the node names the corrupted file and prints recovery instructions. The
+/// test follows those instructions, to check that they work.
 #[test]
 fn a_node_too_corrupted_to_start_prints_recovery_instructions() {
     let mut cluster = Cluster::start(3);

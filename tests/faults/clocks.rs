@@ -1,5 +1,5 @@
-//! Wall clocks that are off by an hour, or jump. A preloaded library (`fake_clock.c`) offsets a node's wall
-//! clock and leaves its monotonic clock unchanged, as when an operator sets the system time.
+//! Tests with wall clocks that jump or are off by an hour. A preloaded library (`fake_clock.c`) offsets a
+//! node's wall clock and leaves its monotonic clock unchanged, as when an operator sets the system time.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -27,8 +27,9 @@ pub(crate) struct FakeClock {
 }
 
 impl FakeClock {
-    /// Creates a clock without an offset, stored in `dir`. Prints a warning and returns `None` if the library
-    /// cannot be built.
+    /// Creates a clock that initially shows the system time. The compiled library, and the file that holds
+    /// the clock's offset, are stored in `dir`. Prints a warning and returns `None` if the library cannot be
+    /// built.
     pub(crate) fn new(dir: &Path) -> Option<FakeClock> {
         let library = dir.join("fake_clock.so");
         let built = Command::new("cc")
@@ -62,6 +63,7 @@ impl FakeClock {
         self.set_ms(1_000 * ahead_seconds);
     }
 
+    /// Immediately sets the clock `ahead_ms` ahead of the system clock.
     pub(crate) fn set_ms(&self, ahead_ms: i64) {
         self.file.write_all_at(&ahead_ms.to_ne_bytes(), 0).unwrap();
     }
@@ -84,6 +86,9 @@ fn cluster(clock: &FakeClock) -> Cluster {
     })
 }
 
+/// Waits until the node with the wrong clock reports `state`. The state is `agreed` if its clock matches
+/// those of the majority, `outvoted` if it uses the majority's time instead, and `unconfirmed` if its clock
+/// has jumped and too few peers are reachable to confirm the new time.
 fn wait_for_clock_state(cluster: &Cluster, state: &str) {
     let mut client = cluster.client(SKEWED_NODE);
     eventually_equals("the node reports the expected clock state", &state.to_string(), || {
@@ -103,8 +108,8 @@ fn no_acknowledged_write_is_lost_when_a_clock_jumps_an_hour_back_and_forth() {
             wait_for_clock_state(&cluster, "outvoted");
             progress.wait_for(OPERATIONS_PER_STEP);
         }
-        // Its clients fail over to other nodes. The versions that it assigned must not win over their later
-        // writes.
+        // Kill the node with the wrong clock, so that its clients fail over to other nodes. The writes that
+        // they make there must still supersede the ones that the killed node coordinated.
         cluster.nodes[SKEWED_NODE].kill();
         progress.wait_for(OPERATIONS_PER_STEP);
         clock.set(-3_600);
@@ -136,11 +141,12 @@ fn a_wrong_clock_is_reported_by_its_node_and_its_peers_and_does_not_expire_keys(
     cluster.nodes[SKEWED_NODE].wait_for_log("ms ahead of those of most members");
     cluster.nodes[0].wait_for_log("a peer's wall clock is");
     assert_eq!(correct.status("clock"), "agreed");
-    // A key with a TTL of one minute exists, and reports that TTL, through both nodes.
-    assert_eq!(correct.run("SET from-right v EX 60"), Reply::ok());
-    assert_eq!(skewed.run("SET from-wrong v EX 60"), Reply::ok());
+    // Write a key with a TTL of one minute through each of the two nodes. Both nodes must find both keys, and
+    // report the correct TTL.
+    assert_eq!(correct.run("SET from-correct v EX 60"), Reply::ok());
+    assert_eq!(skewed.run("SET from-skewed v EX 60"), Reply::ok());
     for client in [&mut skewed, &mut correct] {
-        for key in ["from-right", "from-wrong"] {
+        for key in ["from-correct", "from-skewed"] {
             assert_eq!(client.run(&format!("GET {key}")), Reply::bulk("v"), "{key}");
             let Reply::Integer(ttl) = client.run(&format!("TTL {key}")) else {
                 panic!("TTL did not return a number")
@@ -194,7 +200,9 @@ fn a_node_whose_messages_are_rejected_still_learns_the_clocks_of_its_peers() {
     let Some(clock) = FakeClock::new(dir.path()) else { return };
     let mut cluster = cluster(&clock);
     cluster.nodes.iter_mut().for_each(Node::kill);
-    // Without peers, the node adopts its wrong clock, and cannot confirm the correction.
+    // With its peers down, the node has to trust its own clock, which is an hour ahead. When the clock is
+    // then corrected, no peer can confirm the new time, so the node stays an hour ahead. Once the peers have
+    // restarted, they reject its messages for that reason.
     clock.set(3_600);
     cluster.nodes[SKEWED_NODE].restart();
     let mut client = cluster.nodes[SKEWED_NODE].client_when_ready();

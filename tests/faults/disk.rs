@@ -10,17 +10,20 @@ use tempfile::TempDir;
 
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals};
 
+/// The start of the error with which a node rejects a write because its disk is full.
 const MISCONF: &str = "MISCONF the disk is full";
 const VALUE_BYTES: usize = 100_000;
-/// Small memtables, because the disk is small. Compacting a few of their SST files takes less space than the
-/// reserve.
+/// The disk is small, so the memtables are small too, and so are the SST files to which they are flushed.
+/// Compacting a few such files then needs less space than `disk-reserve`, the free space below which a node
+/// rejects writes.
 const FLAGS: [&str; 4] = ["--memtable-size", "4mb", "--disk-reserve", "40mb"];
 
 /// A dedicated file system for one node's store.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts a file system of `mebibytes`. Prints a warning and returns `None` if mounting is not permitted.
+    /// Mounts a file system with a size of `mebibytes` MiB at `dir`. Prints a warning and returns `None` if
+    /// mounting is not permitted.
     fn mount(dir: PathBuf, mebibytes: u32) -> Option<SmallDisk> {
         fs::create_dir_all(&dir).unwrap();
         let options = format!("size={mebibytes}m");
@@ -37,7 +40,7 @@ impl SmallDisk {
         assert!(mount(&["-o", &format!("remount,size={mebibytes}m")], &self.0));
     }
 
-    /// Fills the disk until at most `mebibytes` are free. Returns the path of the filler file, whose name
+    /// Fills the disk until at most `mebibytes` MiB are free. Returns the path of the filler file, whose name
     /// includes `number`.
     fn fill(&self, mebibytes: u64, number: usize) -> PathBuf {
         let path = self.0.join(format!("filler{number}"));
@@ -104,7 +107,7 @@ fn write_until_full(client: &mut Client, first: usize) -> usize {
     panic!("the disk never filled up");
 }
 
-/// Starts a single node with its store on a disk of `mebibytes`, and writes the key `counter`.
+/// Starts a single node with its store on a disk of `mebibytes` MiB, and writes the key `counter`.
 fn start_on_small_disk(mebibytes: u32) -> Option<(TempDir, Node, SmallDisk, Client)> {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
@@ -127,7 +130,8 @@ fn a_full_disk_rejects_only_writes_until_space_is_freed() {
     let first_rejected = write_until_full(&mut client, 0);
     assert!(first_rejected > 200, "{first_rejected}");
     assert_values(&mut client, 0..first_rejected);
-    // Compaction starts now and frees space, which the filler files consume.
+    // Compaction starts now and frees some space. Keep taking that space with filler files, until writes are
+    // rejected consistently.
     let mut fillers = Vec::new();
     let mut rejections = 0;
     eventually("the disk stays full", || {
@@ -171,7 +175,8 @@ fn a_full_disk_rejects_only_writes_until_space_is_freed() {
     assert_values(&mut client, 0..first_rejected);
 }
 
-/// Compacting the remaining data needs space too, and little is free.
+/// Deleted data leaves the disk only through compaction, which itself needs space to rewrite the remaining
+/// data. That must work although the disk is nearly full.
 #[test]
 fn deleting_keys_frees_disk_space() {
     let Some((_dir, _node, _disk, mut client)) = start_on_small_disk(160) else { return };
@@ -190,8 +195,8 @@ fn deleting_keys_frees_disk_space() {
 #[test]
 fn other_nodes_accept_the_writes_of_a_node_with_a_full_disk() {
     let disk = RefCell::new(None);
-    // A hint is replayed only after all requests that were in flight at its creation have timed out, so keep
-    // the timeout short.
+    // A hint is replayed only after all requests that were in flight when it was created have timed out. A
+    // short request timeout therefore keeps the test fast.
     let flags = [&FLAGS[..], &["--request-timeout-ms", "5000"]].concat();
     let mut cluster = Cluster::start_with_builder(3, &flags, |index, dir, name| {
         let node = Node::new(dir, name);
@@ -219,7 +224,7 @@ fn other_nodes_accept_the_writes_of_a_node_with_a_full_disk() {
     }
     disk.enlarge(1_000);
     eventually_equals("the disk has free space", &0, || count_full_nodes(&mut clients[0]));
-    // The node receives the writes that it missed, and can then serve all keys alone.
+    // The node whose disk was full receives the writes that it missed, and can then serve all keys alone.
     let hints_command = "GYRE HINTS";
     for client in &mut clients[..2] {
         eventually("hints are replayed", || {

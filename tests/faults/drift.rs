@@ -1,4 +1,4 @@
-//! Replica drift: a node misses many writes while hints are disabled, and anti-entropy alone makes the
+//! Diverged replicas: a node misses many writes while hints are disabled, and anti-entropy alone makes the
 //! replicas converge.
 
 use std::io::{self, Write};
@@ -12,15 +12,17 @@ const KEYS: usize = 200_000;
 const UPDATED_KEYS: usize = 100_000;
 const DELETED_KEYS: usize = 10_000;
 const KEYS_PER_PIPELINE: usize = 1_000;
-/// The repair rate in records per second. The default is a tenth of this, and would take ten times as long.
+/// The repair rate in records per second. At the default rate, which is a tenth of this, the repair would
+/// take ten times as long.
 const REPAIR_RATE: &str = "20000";
-/// A timeout that is sufficient even on a busy machine.
+/// How long the test waits for anti-entropy to finish. This is enough even on a busy machine.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn key(number: usize) -> String {
     format!("drift:{number}")
 }
 
+/// Runs the commands in `lines` through node 0, and asserts that all of them succeed.
 fn send(cluster: &Cluster, lines: impl Iterator<Item = String>) {
     let mut client = cluster.client(0);
     let lines: Vec<String> = lines.collect();
@@ -39,7 +41,7 @@ fn integer_field(reply: &Reply, name: &str) -> i64 {
     reply.field(name).cloned().map_or(0, Reply::integer)
 }
 
-/// The bytes and rows that anti-entropy on `nodes` has sent since they started.
+/// The bytes and rows that anti-entropy on `nodes` has sent since those nodes started.
 fn repair_traffic(cluster: &Cluster, nodes: &[usize]) -> (i64, i64) {
     let sum = |name: &str| nodes.iter().map(|&node| integer_field(&status(cluster, node), name)).sum();
     (sum("bytes-sent"), sum("rows-sent"))
@@ -55,10 +57,11 @@ fn is_anti_entropy_idle(cluster: &Cluster) -> bool {
     })
 }
 
+/// Waits until anti-entropy has finished on all nodes, and returns how long it took.
 fn wait_for_anti_entropy(cluster: &Cluster) -> Duration {
     let started = Instant::now();
-    // Nodes look for slots that are marked for repair only every few seconds, so anti-entropy must stay idle
-    // for longer than that.
+    // Only every few seconds does a node check whether any slot is marked for repair. Anti-entropy therefore
+    // counts as finished only once it has been idle for longer than that.
     let mut done_since: Option<Instant> = None;
     while done_since.is_none_or(|since| since.elapsed() < Duration::from_secs(7)) {
         assert!(

@@ -1,8 +1,11 @@
-/* Preloaded into a node, it shows it a wall clock that is wrong by as many milliseconds as the file $FAKE_CLOCK holds, as a
- * 64-bit integer of the machine. Its monotonic clock stays what it is, as when somebody sets a machine's clock.
+/* A library that tests preload into a node (`LD_PRELOAD`) to offset the node's wall clock. The environment
+ * variable `FAKE_CLOCK` names a file that holds the offset in milliseconds, as a signed 64-bit integer in
+ * native byte order. The monotonic clock is not affected, just as when an operator sets the system time.
  *
- * libfaketime does the same and more, but looks symbols up, and so allocates, the first time it is asked for the time;
- * jemalloc asks for the time while it sets itself up, and waits for itself for ever. Nothing here allocates.
+ * libfaketime offers the same feature, but deadlocks with jemalloc, the node's allocator. On the first
+ * request for the time, libfaketime looks up symbols, which allocates memory. That first request comes from
+ * jemalloc while it is initializing, so the allocation waits forever for the initialization to finish. This
+ * library therefore never allocates.
  */
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -14,17 +17,19 @@
 #include <time.h>
 #include <unistd.h>
 
-static volatile const int64_t *ahead_ms;
+/* The offset file, mapped into memory so that the node sees every change immediately. */
+static volatile const int64_t *mapped_offset_ms;
 
-static int64_t ahead(void) {
-    const volatile int64_t *ms = ahead_ms;
+/* The current offset, or 0 if the file cannot be mapped. */
+static int64_t offset_ms(void) {
+    const volatile int64_t *ms = mapped_offset_ms;
     if (!ms) {
         const char *path = getenv("FAKE_CLOCK");
         int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
         void *page = file < 0 ? MAP_FAILED : mmap(NULL, sizeof(int64_t), PROT_READ, MAP_SHARED, file, 0);
         if (file >= 0) close(file);
         if (page == MAP_FAILED) return 0;
-        ahead_ms = ms = page;
+        mapped_offset_ms = ms = page;
     }
     return *ms;
 }
@@ -32,8 +37,8 @@ static int64_t ahead(void) {
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int result = syscall(SYS_clock_gettime, clock, now);
     if (result == 0 && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) {
-        int64_t nanoseconds = now->tv_nsec + ahead() % 1000 * 1000000;
-        now->tv_sec += ahead() / 1000 + (nanoseconds >= 1000000000) - (nanoseconds < 0);
+        int64_t nanoseconds = now->tv_nsec + offset_ms() % 1000 * 1000000;
+        now->tv_sec += offset_ms() / 1000 + (nanoseconds >= 1000000000) - (nanoseconds < 0);
         now->tv_nsec = (nanoseconds + 1000000000) % 1000000000;
     }
     return result;

@@ -1,5 +1,5 @@
-//! A frozen node delays the clients of other nodes by one second: pending requests get a reply by then, and
-//! later requests succeed.
+//! A node that is frozen (stopped with SIGSTOP) delays the clients of other nodes by at most about one
+//! second. Requests that are in flight get a reply within that second, and later requests succeed.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -9,8 +9,8 @@ use crate::processes::{PRODUCTION_TIMEOUTS, addresses};
 use crate::report::verify_and_report;
 use crate::support::{Client, Cluster, Reply};
 
-/// After this time, an unresponsive node or link no longer fails requests: one second, plus a margin for a
-/// busy machine.
+/// How long the other nodes may take to detect an unresponsive node or link: one second, plus a margin for a
+/// busy machine. After that time, the fault must no longer cause requests to fail.
 pub(crate) const DETECTION_TIME_MAX: Duration = Duration::from_millis(1_800);
 /// How long the node stays frozen: too short for gossip to mark it down.
 const FREEZE_DURATION: Duration = Duration::from_secs(8);
@@ -39,15 +39,16 @@ fn a_frozen_node_delays_clients_of_other_nodes_by_about_a_second() {
         .assert_low_latency(&failure_free_period);
 }
 
-/// No request has been sent since the node froze. Failure detection must not depend on the first command
-/// failing.
+/// The node freezes while no client sends any request. Its peers must detect that anyway, so that even the
+/// first command afterward succeeds.
 #[test]
 fn a_node_that_froze_while_idle_causes_no_failed_command() {
     let cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     cluster.nodes[1].freeze();
     thread::sleep(DETECTION_TIME_MAX);
     for node in [0, 2] {
-        // Connections are assigned to workers round-robin.
+        // Use several connections to reach several workers: a node assigns connections to its workers
+        // round-robin.
         let mut clients: Vec<Client> = (0..4).map(|_| cluster.client(node)).collect();
         for key in 0..40 {
             let client = &mut clients[key % 4];

@@ -1,5 +1,5 @@
-//! The clients' record of a run: which writes were acknowledged, which have an unknown outcome, and when
-//! operations succeeded.
+//! A *ledger* is what the load generator's clients note during a test run: which writes were acknowledged,
+//! which have an unknown outcome, and when operations succeeded.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -9,16 +9,17 @@ use crate::load::ClientGroup;
 /// The shortest gap between two successful operations that counts as unavailability.
 const UNAVAILABLE_GAP_MIN: Duration = Duration::from_millis(100);
 
-/// A key that a single client writes, with increasing numbers.
+/// A string key to which a single client writes increasing numbers.
 #[derive(Clone, Debug)]
 pub(crate) struct Register {
     pub(crate) key: String,
-    /// The newest acknowledged value; 0 before the first.
+    /// The newest acknowledged value; 0 until a write has been acknowledged.
     pub(crate) acknowledged: u64,
     /// The newest value that was sent, regardless of the outcome.
     pub(crate) attempted: u64,
-    /// Set when a request got no reply. A frozen node may execute it at any time, with a newer version than
-    /// later writes, so the client stops writing this key to keep its final value checkable.
+    /// Whether the client has stopped writing this key, which it does after a write got no reply. A frozen
+    /// node may execute that write at any time, and give it a newer version than later writes. If the client
+    /// kept writing, the key's final value could therefore not be checked.
     pub(crate) is_retired: bool,
 }
 
@@ -68,12 +69,12 @@ pub(crate) struct Failures {
     pub(crate) connection: u64,
 }
 
-/// The record of one client, or of all clients in a group.
+/// The results of the operations of one client, or of all clients in a group.
 #[derive(Clone, Debug)]
 pub(crate) struct Ledger {
     pub(crate) registers: Vec<Register>,
     pub(crate) counters: BTreeMap<String, Counter>,
-    /// Operations acknowledged, reads included.
+    /// The number of acknowledged operations, including reads.
     pub(crate) acknowledged: u64,
     pub(crate) failures: Failures,
     /// Operations that failed on every retry and on every node.
@@ -82,12 +83,13 @@ pub(crate) struct Ledger {
     pub(crate) stale_reads: u64,
     /// Replies that no fault explains.
     pub(crate) unexpected_replies: Vec<String>,
+    /// The time at which each successful operation ended.
     pub(crate) succeeded_at: Vec<Instant>,
     /// The highest latency of an operation, including retries on other nodes.
     pub(crate) latency_max: Duration,
     /// The longest time that a node took to reply, with a result or an error.
     pub(crate) longest_attempt: Duration,
-    /// When attempts failed.
+    /// The time of each failed attempt.
     pub(crate) failed_at: Vec<Instant>,
 }
 
@@ -123,7 +125,7 @@ impl Ledger {
         self.latency_max = self.latency_max.max(now - started);
     }
 
-    /// Merges in the ledger of another client of the group.
+    /// Adds the ledger of another client of the group to this one.
     pub(crate) fn merge(&mut self, other: Ledger) {
         self.registers.extend(other.registers);
         for (key, counter) in other.counters {

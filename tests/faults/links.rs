@@ -1,5 +1,5 @@
 //! Network faults: partitions, packet loss and delay. The tests use network namespaces, and are skipped with
-//! a warning if these cannot be created.
+//! a warning if the namespaces cannot be created.
 
 use std::thread;
 use std::time::Duration;
@@ -16,7 +16,8 @@ const SHORT_PARTITION: Duration = Duration::from_secs(5);
 const LONG_PARTITION: Duration = Duration::from_secs(15);
 /// The number of operations that each group completes between two steps of a scenario.
 const OPERATIONS_PER_STEP: u64 = 60;
-/// Runs three nodes under load, injects a network fault, and heals it after `time`.
+
+/// Runs three nodes under load, injects a network fault, and heals it after `duration`.
 fn run_partition(scenario: &str, duration: Duration, inject: impl FnOnce(&Network)) {
     let Some(network) = Network::start(3) else { return };
     let mut cluster = network.cluster(PRODUCTION_TIMEOUTS);

@@ -14,12 +14,12 @@ use crate::support::{Client, Reply, eventually};
 const REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long a client retries one operation before it gives up.
 const OPERATION_TIME_MAX: Duration = Duration::from_secs(10);
-/// The pause between two operations of a client, so that CPU overload on a two-core machine does not become
-/// the fault.
+/// The pause between two operations of a client, so that the load does not saturate a two-core machine.
+/// Otherwise requests would fail because of the overload, and not because of the injected fault.
 const THINK_TIME: Duration = Duration::from_millis(5);
 /// The delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// The number of registers that a client writes round-robin.
+/// The number of [`Register`] keys that a client writes round-robin.
 const REGISTERS: usize = 20;
 /// The number of counters that the clients of a group increment round-robin.
 const COUNTERS: usize = 20;
@@ -42,9 +42,9 @@ impl Level {
     }
 }
 
-/// A client's workload. Increments are forwarded to the key's primary, so faults affect them differently.
-/// They run in separate clients, so that a blocked increment does not hide the availability of reads and
-/// writes.
+/// A client's workload. Increments are forwarded to the key's primary, so faults affect them differently than
+/// plain reads and writes. Each workload runs in separate clients, so that a blocked increment does not hide
+/// the availability of reads and writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoadKind {
     /// SET and GET.
@@ -69,7 +69,8 @@ impl LoadKind {
 /// Clients with the same consistency level, workload and nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientGroup {
-    /// The clients' side of a partition, if several groups have the same level and workload.
+    /// The name of the side of a network partition that the clients are on. It distinguishes groups with the
+    /// same level and workload, and is empty if there are no such groups.
     pub(crate) side: &'static str,
     pub(crate) level: Level,
     pub(crate) kind: LoadKind,
@@ -107,7 +108,7 @@ impl ClientGroup {
 
 /// The progress of the load, shared with the code that injects faults.
 pub(crate) struct Progress {
-    /// Acknowledged operations, per group.
+    /// The number of acknowledged operations of each group.
     acknowledged: Vec<AtomicU64>,
     stop: AtomicBool,
 }
@@ -133,7 +134,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Runs the clients of `groups` while `fault` runs. Returns the ledger of each group.
+/// Runs the clients of `groups` while `inject_faults` runs. Returns the ledger of each group.
 pub(crate) fn run(groups: &[ClientGroup], inject_faults: impl FnOnce(&Progress)) -> Vec<GroupLedger> {
     let progress = Progress {
         acknowledged: groups.iter().map(|_| AtomicU64::new(0)).collect(),
@@ -167,7 +168,8 @@ enum Attempt {
     Done(Reply),
     /// Nothing was sent to any replica.
     Rejected,
-    /// The coordinator timed out. Any row that it wrote has a version from before the timeout.
+    /// The coordinator timed out. The write may have taken effect, but its version was assigned before the
+    /// timeout, so it cannot supersede a later write.
     TimedOut,
     /// The connection failed or no reply arrived. If the request was `sent`, its outcome is unknown, and a
     /// frozen node may still execute it.
@@ -186,7 +188,7 @@ struct LoadClient<'a> {
     /// The current node, as an index into the group's nodes.
     node_index: usize,
     connection: Option<Client>,
-    /// The registers that are not retired.
+    /// The registers that the client still writes (see [`Register::is_retired`]).
     registers: Vec<Register>,
     registers_created: usize,
     ledger: Ledger,
@@ -305,8 +307,8 @@ impl<'a> LoadClient<'a> {
     }
 
     /// Retries `line` on successive nodes until it succeeds or [`OPERATION_TIME_MAX`] elapses. Returns
-    /// whether it succeeded. `on_attempt` runs after every attempt, and returns whether the reply is valid
-    /// for the command.
+    /// whether it succeeded. `on_attempt` is called after every attempt, and must return whether the reply is
+    /// valid for the command.
     fn run_with_retries(
         &mut self,
         line: &str,

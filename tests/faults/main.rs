@@ -8,9 +8,10 @@
 //! The scenarios in [`history`] instead record every operation, and check the history for isolation
 //! anomalies.
 //!
-//! Process faults run on loopback ([`processes`]). Network faults run in network namespaces ([`network`]),
-//! which require root and Linux; without them, those scenarios print a warning and are skipped. Long
-//! scenarios are ignored by default; `make faults` runs all of them.
+//! Scenarios with process faults ([`processes`]) run on the loopback interface. Scenarios with network faults
+//! run in network namespaces ([`network`]), which require root and Linux. If no namespace can be created,
+//! these scenarios print a warning and are skipped. Long scenarios are ignored by default; `make faults` runs
+//! all of them.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

@@ -1,8 +1,8 @@
 //! A per-test network of Linux namespaces, whose links can be cut, delayed or made lossy.
 //!
-//! Each node gets a namespace with one device and its own address, from 198.18.n.1 up (the range that RFC
-//! 2544 reserves for benchmarks). The test process is a host too: its clients reach every node, regardless of
-//! faults between the nodes.
+//! Each node gets a namespace with one network device and its own address: 198.18.n.1, 198.18.n.2 and so on,
+//! where n identifies the network. RFC 2544 reserves these addresses for benchmarks. The test process is also
+//! a host on the network, and its clients reach every node, regardless of faults between the nodes.
 
 use std::fs;
 use std::io::{self, Write};
@@ -16,7 +16,8 @@ use crate::switch::{LinkCondition, Switch, tun_device};
 
 /// The last byte of the test process's address.
 const CLIENT_HOST_BYTE: u8 = 254;
-/// A namespace and its device are named `gy<process>-<network>-<host>`, in at most 15 bytes.
+/// A namespace and its device are named `gy<process>-<network>-<host>`. The prefix is short because Linux
+/// limits device names to 15 bytes.
 const NAME_PREFIX: &str = "gy";
 
 /// One namespace per node, and the switch that connects them.
@@ -52,7 +53,8 @@ impl Network {
         static NEXT: AtomicU8 = AtomicU8::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let process = std::process::id();
-        // A concurrent test run most likely gets a different subnet.
+        // Derive the subnet from the process ID, so that two concurrent test runs are unlikely to use the
+        // same one.
         let subnet = (process as u8).wrapping_mul(17).wrapping_add(number);
         let name = |host: usize| format!("{NAME_PREFIX}{process}-{number}-{host}");
         let device =
@@ -139,8 +141,8 @@ impl Drop for Network {
     }
 }
 
-/// The namespaces created so far, which are deleted if the rest of the setup fails. A device is deleted when
-/// its file is closed.
+/// The namespaces created so far, which are deleted if the rest of the setup fails. Devices need no such
+/// guard, because the kernel deletes a device when its file is closed.
 #[derive(Default)]
 struct NamespaceGuard(Vec<String>);
 
@@ -164,6 +166,7 @@ fn address(subnet: u8, host: u8) -> IpAddr {
     IpAddr::V4(Ipv4Addr::new(198, 18, subnet, host))
 }
 
+/// The last byte of the address of the node with index `host`.
 fn host_byte(host: usize) -> u8 {
     u8::try_from(host + 1).unwrap()
 }
@@ -183,7 +186,7 @@ fn log_cleanup_error(result: &Result<String, String>) {
     }
 }
 
-/// Removes namespaces of runs that were killed.
+/// Removes the namespaces that were left behind by test processes that were killed.
 fn remove_leftovers() {
     let Ok(list) = ip(&["netns", "list"]) else { return };
     let names = list.lines().filter_map(|line| line.split_whitespace().next());

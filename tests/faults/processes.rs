@@ -8,7 +8,8 @@ use crate::load::{self, ClientGroup, Level};
 use crate::report::{Report, verify_and_report};
 use crate::support::{Cluster, Node, Reply};
 
-/// Production timeouts, instead of the longer ones that tests use on a busy machine.
+/// Flags that select the production timeouts. Other tests use longer timeouts, so that they also pass on a
+/// busy machine.
 pub(crate) const PRODUCTION_TIMEOUTS: &[&str] =
     &["--request-timeout-ms", "5000", "--stall-timeout-ms", "800"];
 /// The number of operations that each group completes between two steps of a scenario, so that there is load
@@ -19,7 +20,7 @@ pub(crate) fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
     cluster.nodes.iter().map(Node::address).collect()
 }
 
-/// Clients at ONE and clients at QUORUM, through all nodes.
+/// Client groups at ONE and at STRICT QUORUM, whose clients connect to all nodes.
 pub(crate) fn groups_at_one_and_quorum(cluster: &Cluster) -> Vec<ClientGroup> {
     ClientGroup::for_levels(&[Level::One, Level::StrictQuorum], &addresses(cluster))
 }
@@ -52,7 +53,7 @@ fn no_acknowledged_write_is_lost_when_nodes_are_killed_forty_times() {
     kill_in_a_loop(40);
 }
 
-/// Freezes a node for `time` under load.
+/// Freezes a node for `duration` while clients are running.
 fn freeze_under_load(duration: Duration) {
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     let groups = load::run(&groups_at_one_and_quorum(&cluster), |progress| {
@@ -77,8 +78,8 @@ fn freezing_a_node_for_60_s_loses_no_acknowledged_write() {
     freeze_under_load(Duration::from_secs(60));
 }
 
-/// Gracefully restarts one node after another while clients run at `levels`. Every operation must eventually
-/// succeed.
+/// Gracefully restarts one node after another while clients run at each consistency level in `levels`. Every
+/// operation must eventually succeed.
 pub(crate) fn rolling_restart(levels: &[Level]) -> Report {
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
     let groups = load::run(&ClientGroup::for_levels(levels, &addresses(&cluster)), |progress| {

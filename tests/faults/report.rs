@@ -9,12 +9,15 @@ use crate::load::Level;
 use crate::support::{Cluster, eventually_equals};
 use crate::verify::{Verdict, pending_hints, verify};
 
+/// The header of the result table. The columns `unavailable`, `timeout` and `connection` count failed
+/// attempts by cause, and `abandoned` counts the operations for which every retry failed. For `keys`,
+/// `diverged` and `lost`, see [`Verdict`].
 const HEADER: &str = "\
 | scenario | level | commands | acknowledged | unavailable | timeout | connection | abandoned | keys | diverged | lost | \
 unavailable for, ms | slowest, ms |
 |---|---|---|---|---|---|---|---|---|---|---|---|---|";
 
-/// One second, plus a margin for a busy machine.
+/// The longest time that a node may take to reply: one second, plus a margin for a busy machine.
 const REPLY_TIME_MAX: Duration = Duration::from_millis(1_800);
 
 /// The results of a scenario, per group.
@@ -31,8 +34,8 @@ impl Report {
         }
     }
 
-    /// Asserts that no reply, including errors, took much longer than a second, and that no attempt failed
-    /// during `served`.
+    /// Asserts that no reply, not even an error, took much longer than a second, and that no attempt failed
+    /// during `failure_free_period`.
     pub(crate) fn assert_low_latency(&self, failure_free_period: &Range<Instant>) {
         for (group, _) in &self.groups {
             let (name, ledger) = (group.group.name(), &group.ledger);
@@ -43,7 +46,8 @@ impl Report {
         }
     }
 
-    /// Asserts that hinted handoff had updated every replica before any read repair.
+    /// Asserts that hinted handoff alone had brought every replica up to date, before the verification read
+    /// any key and thus triggered read repair.
     pub(crate) fn assert_no_stale_replicas(&self) {
         for (group, verdict) in &self.groups {
             assert_eq!(verdict.diverged, 0, "{}: replicas diverged until read repair", group.group.name());

@@ -12,13 +12,15 @@ use crate::support::{Client, Cluster, Node, Reply};
 /// The clock skew between nodes: almost the maximum allowed.
 const SKEW_MS: i64 = 400;
 const CLIENTS: usize = 50;
-/// The TTL of the lock. It outlasts a node freeze, and any DEL that got no reply.
+/// The TTL of the lock. It is longer than a node stays frozen, and longer than a DEL that got no reply can
+/// remain in flight. The lock therefore never expires while its holder may still release it.
 const LOCK_TTL_MS: u64 = 8_000;
 const FREEZE_DURATION: Duration = Duration::from_secs(2);
 /// The total duration of the lock workload.
 const LOAD_DURATION: Duration = Duration::from_secs(40);
 
-/// Counts how many of `attempts` SETs failed to replace a value that another node had just acknowledged.
+/// Starts `nodes` nodes with skewed clocks. Then, `attempts` times, sets a key through one node and
+/// immediately overwrites it through another. Returns how often the second SET failed to replace the first.
 fn count_lost_writes(nodes: usize, attempts: usize) -> usize {
     const THREADS: usize = 4;
     let dir = tempfile::tempdir().unwrap();
@@ -68,13 +70,13 @@ struct Lock {
     /// The client that holds the lock, or 0 if it is free.
     holder: AtomicU64,
     times_acquired: AtomicU64,
-    /// Commands with an unknown outcome.
+    /// The number of commands that failed or got no reply.
     in_doubt: AtomicU64,
     is_done: AtomicBool,
 }
 
 impl Lock {
-    /// Repeatedly acquires and releases the lock, moving through the nodes.
+    /// Repeatedly acquires and releases the lock. Connects to the next node whenever a command fails.
     fn contend(&self, addresses: &[std::net::SocketAddr], client: u64) {
         let mut connection = None;
         for iteration in client as usize.. {
@@ -90,7 +92,8 @@ impl Lock {
         }
     }
 
-    /// Returns `None` if the connection is no longer usable.
+    /// Tries once to acquire the lock, and releases it if that succeeds. Returns the connection, or `None` if
+    /// it is no longer usable.
     fn acquire_and_release(&self, mut connection: Client, client: u64) -> Option<Client> {
         match connection.try_run(&format!("SET lock {client} NX PX {LOCK_TTL_MS}")) {
             Ok(Reply::Null) => {

@@ -1,4 +1,5 @@
-//! Sloppy quorums: both sides of a network partition serve requests, and their hints drain after it heals.
+//! Sloppy quorums: both sides of a network partition serve requests, and all hints are delivered after the
+//! partition heals.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -17,8 +18,8 @@ const OPERATIONS_PER_STEP: u64 = 60;
 const OPERATIONS_DURING_PARTITION: u64 = 300;
 /// The minimum duration of the partition.
 const PARTITION_TIME_MIN: Duration = Duration::from_secs(8);
-/// For this long after its start, a node executes no read-modify-write on fallbacks: see
-/// `docs/consistency.md`.
+/// For this long after it starts, a node rejects read-modify-writes that would need fallbacks to reach a
+/// quorum. See `docs/consistency.md`.
 const STARTUP_TIME: Duration = Duration::from_secs(3);
 
 #[test]

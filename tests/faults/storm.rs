@@ -45,7 +45,7 @@ fn inject(fault: Fault, node: usize, cluster: &mut Cluster, network: &Network) {
     }
 }
 
-/// Reverts a process fault. Network faults are healed all at once.
+/// Reverts a process fault. Does nothing for a network fault, because the caller heals all of those together.
 fn revert(fault: Fault, node: usize, cluster: &mut Cluster) {
     match fault {
         Fault::Kill => cluster.nodes[node].restart(),

@@ -1,9 +1,9 @@
 //! A userspace switch between network namespaces, which drops and delays packets on demand.
 //!
 //! Every namespace has a TUN device whose file descriptor this process holds. The switch reads each packet
-//! from its source device and writes it to its destination device. This replaces a bridge with `tc netem` and
-//! packet filters: it controls each direction of each host pair separately, works on kernels without netem,
-//! and needs no extra tools.
+//! from its source device and writes it to its destination device. The usual alternative is a Linux bridge
+//! combined with `tc netem` and packet filters. The switch is used instead because it controls each direction
+//! between each pair of hosts separately, works on kernels without netem, and needs no extra tools.
 
 use std::collections::BinaryHeap;
 use std::fs::File;
@@ -45,7 +45,7 @@ struct DelayedPacket {
 
 struct SwitchState {
     devices: Vec<File>,
-    /// By sender, then receiver.
+    /// The condition of each link, indexed by the sending host and then by the receiving host.
     conditions: Mutex<Vec<Vec<LinkCondition>>>,
     delayed: Mutex<BinaryHeap<DelayedPacket>>,
     has_delayed: Condvar,
@@ -53,7 +53,7 @@ struct SwitchState {
     stopping: AtomicBool,
 }
 
-/// A running switch. Hosts are numbered by the position of their device.
+/// A running switch. A host's number is the index of its device in the list passed to [`Switch::start`].
 pub(crate) struct Switch {
     shared: Arc<SwitchState>,
     threads: Vec<JoinHandle<()>>,
@@ -185,7 +185,9 @@ fn destination(packet: &[u8]) -> Option<[u8; 4]> {
     packet.get(16..20).filter(|_| is_ipv4)?.try_into().ok()
 }
 
-/// The splitmix64 finalizer. It makes packet loss reproducible, as long as packets arrive in the same order.
+/// The output function of the splitmix64 generator, which maps `number` to a pseudorandom value. The switch
+/// applies it to each packet's sequence number, which makes packet loss reproducible as long as packets
+/// arrive in the same order.
 pub(crate) fn splitmix64(number: u64) -> u64 {
     let mut x = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -206,16 +208,18 @@ pub(crate) fn tun_device(name: &str) -> io::Result<File> {
         flags: i16,
         rest: [u8; 22],
     }
-    /// `_IOW('T', 202, int)`, `IFF_TUN | IFF_NO_PI` of linux/if_tun.h.
+    /// `_IOW('T', 202, int)`, as defined in linux/if_tun.h.
     const TUNSETIFF: ioctl::Opcode = 0x4004_54ca;
+    /// `IFF_TUN | IFF_NO_PI`, as defined in linux/if_tun.h.
     const TUN_WITHOUT_HEADER: i16 = 0x0001 | 0x1000;
 
     let mut request = InterfaceRequest { name: [0; 16], flags: TUN_WITHOUT_HEADER, rest: [0; 22] };
-    // The last byte stays zero.
+    // The last byte stays zero, to terminate the C string.
     request.name[..15].iter_mut().zip(name.bytes()).for_each(|(to, from)| *to = from);
     let file = File::options().read(true).write(true).open("/dev/net/tun")?;
     #[expect(unsafe_code, reason = "creating a TUN device requires an ioctl")]
-    // SAFETY: TUNSETIFF reads and writes one `struct ifreq`, 40 bytes, which `InterfaceRequest` is.
+    // SAFETY: TUNSETIFF reads and writes one `struct ifreq` of 40 bytes, and `InterfaceRequest` has the same
+    // size and layout.
     unsafe {
         ioctl::ioctl(&file, ioctl::Updater::<TUNSETIFF, InterfaceRequest>::new(&mut request))?;
     }

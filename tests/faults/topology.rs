@@ -14,8 +14,9 @@ use crate::support::{Client, Cluster, Node, Reply, eventually_within};
 const OPERATIONS_PER_STEP: u64 = 60;
 /// Clients per group.
 const CLIENTS: usize = 3;
-/// The timeout for a ring transition. It starts after a few seconds and has two steps. Each step may wait
-/// half a minute for unresponsive nodes before it proceeds without them.
+/// How long the tests wait for a ring transition. A transition starts a few seconds after the membership has
+/// changed, and has two steps, `streaming` and `bridge`. Each step may wait half a minute for unresponsive
+/// nodes before it proceeds without them.
 const TRANSITION_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The current transition step and the number of ring owners, according to node `index`.
@@ -32,7 +33,8 @@ fn ring_state(cluster: &Cluster, index: usize) -> (String, usize) {
     (step, nodes.iter().filter(is_owner).count())
 }
 
-/// The index of the owner that proposes the next step: the one with the lowest ID.
+/// The index of the node that proposes each step of a ring transition, which is the owner with the lowest
+/// node ID.
 fn proposer(cluster: &Cluster) -> usize {
     let nodes = cluster.client(0).run("GYRE TOPOLOGY").field("nodes").cloned().map(Reply::array).unwrap();
     let text = |node: &Reply, field| node.field(field).cloned().map(Reply::text).unwrap();
@@ -89,7 +91,7 @@ fn scaling_from_three_to_six_nodes_and_back_fails_no_operation() {
         wait_for_owners(&cluster, 0, 6);
         eprintln!("three nodes joined in {:.0?}", started.elapsed());
         progress.wait_for(OPERATIONS_PER_STEP);
-        // Only one of the remaining nodes is an original member.
+        // Remove nodes 1 to 3, so that node 0 is the only one of the three original nodes that remains.
         let started = Instant::now();
         for leaving in 1..4 {
             assert_eq!(cluster.client(leaving).run("GYRE TOPOLOGY LEAVE"), Reply::ok());
@@ -109,7 +111,8 @@ fn scaling_from_three_to_six_nodes_and_back_fails_no_operation() {
 #[test]
 fn a_ring_transition_survives_crashes_of_the_joining_node_and_the_proposer() {
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
-    // The victims: the joining node, and the node that proposes each step and also streams data to it.
+    // Two nodes will be killed: the joining node, and the proposer, which proposes each step and also streams
+    // data to the joining node.
     let (joiner, proposer) = (3, proposer(&cluster));
     let client_node = usize::from(proposer == 0);
     let groups = load::run(&groups_connected_to(&cluster, client_node), |progress| {
@@ -147,8 +150,8 @@ fn a_dead_node_is_replaced_automatically() {
     verify_and_report("a dead node is replaced and rejoins", &mut cluster, groups).assert_all_succeeded();
 }
 
-/// Two of three nodes lose their disks and restart with their old IDs. No majority retains its state, so an
-/// operator must force the recovery.
+/// Two of three nodes lose their disks and restart with their old IDs. A majority of the nodes has then lost
+/// its Paxos state, so no ring transition can be decided until an operator forces the recovery.
 #[test]
 fn an_operator_can_recover_the_ring_after_a_majority_loses_its_disks() {
     let mut cluster = Cluster::start_with(3, PRODUCTION_TIMEOUTS);
@@ -173,14 +176,14 @@ fn an_operator_can_recover_the_ring_after_a_majority_loses_its_disks() {
     }
 }
 
-/// A coordinator is frozen while the other nodes change the ring without it. It resumes with an outdated
-/// ring, and immediately receives requests.
+/// A node is frozen while the other nodes remove it from the ring. It resumes with the outdated ring, and
+/// immediately receives reads to coordinate.
 #[test]
 #[ignore = "long: make nightly"]
 fn a_node_frozen_during_a_ring_transition_serves_no_stale_read() {
     const FROZEN_NODE: usize = 2;
     let mut cluster = Cluster::start_with(4, PRODUCTION_TIMEOUTS);
-    let key = |number| format!("slept:{number}");
+    let key = |number| format!("frozen:{number}");
     let write = |cluster: &Cluster, value| {
         let mut client = cluster.client(0);
         (0..200)

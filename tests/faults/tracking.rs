@@ -6,9 +6,10 @@ use crate::network::Network;
 use crate::processes::PRODUCTION_TIMEOUTS;
 use crate::support::{Reply, eventually};
 
-/// The value of `tracking-staleness-ms`.
+/// The default of `tracking-staleness-ms`: the longest time for which a client's cache entry may be stale.
 const STALENESS_MAX: Duration = Duration::from_secs(1);
 
+/// The push message that invalidates the keys in `names`, or the whole cache if `names` is null.
 fn invalidation(names: Reply) -> Reply {
     Reply::Push(vec![Reply::bulk("invalidate"), names])
 }
@@ -28,7 +29,8 @@ fn an_isolated_node_invalidates_the_caches_of_its_clients() {
     assert_eq!(reader.receive().unwrap(), invalidation(Reply::Null));
     assert!(changed.elapsed() < STALENESS_MAX, "the invalidation took {:?}", changed.elapsed());
     network.heal();
-    // Until the node has reconnected, every read is invalidated immediately.
+    // Until the node has reconnected to its peers, it follows the reply to every read with an invalidation,
+    // so that the client does not cache the value.
     eventually("reads are cacheable again", || {
         reader.send_raw(b"GET k\r\nPING over\r\n").unwrap();
         let replies: Vec<Reply> =

@@ -6,12 +6,13 @@ use crate::ledger::{Counter, GroupLedger, Ledger};
 use crate::load::{Level, parse_number};
 use crate::support::{Client, Cluster, Reply, eventually};
 
-/// Commands per pipeline.
+/// The number of keys that one pipeline reads, with one command each.
 const KEYS_PER_PIPELINE: usize = 100;
 
 /// The result of verifying one group's writes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Verdict {
+    /// The number of keys that were verified.
     pub(crate) keys: usize,
     /// The number of keys whose replicas still diverged after the cluster had recovered, before any read
     /// repair.
@@ -30,8 +31,8 @@ pub(crate) struct Verdict {
 /// 5. Reads at QUORUM through every node must return the expected values. Given step 4, every replica then
 ///    has them.
 ///
-/// `counters` holds the counters of all groups, because clients on several sides may have incremented the
-/// same key.
+/// `counters` holds the counters of all groups, because clients on different sides of a network partition may
+/// have incremented the same key.
 pub(crate) fn verify(
     cluster: &Cluster,
     group: &GroupLedger,
@@ -56,7 +57,7 @@ pub(crate) fn verify(
     verdict
 }
 
-/// The number of hinted keys, summed over all nodes and targets.
+/// The number of undelivered hints in the whole cluster.
 pub(crate) fn pending_hints(cluster: &Cluster) -> i64 {
     cluster.clients().iter_mut().map(|client| hinted_keys_in(&client.run("GYRE HINTS"))).sum()
 }
@@ -140,7 +141,8 @@ mod tests {
         let counters = all_counters(&groups);
         for (group, key) in groups.iter().zip([&written.key, counter]) {
             let lost = verify(&cluster, group, &counters).lost;
-            // Reported by one read at QUORUM, one at ALL, and one at QUORUM through each node.
+            // The wrong value is reported five times: by one read at QUORUM, one at ALL, and one at QUORUM
+            // through each node.
             assert_eq!(lost.len(), 5, "{lost:?}");
             assert!(lost.iter().all(|line| line.starts_with(&format!("{key} "))), "{lost:?}");
         }

@@ -1,13 +1,15 @@
 #!/usr/bin/env python3
 """An executable model of the compare-and-set protocol for read-modify-writes (RMWs). See docs/decisions/compare-and-set.md.
 
-It models one key on three replicas, with blind SETs, reads, and APPENDs for which any node may act as primary. Random histories have
-arbitrary message order, clock skew, lost messages, and node restarts, which keep rows but lose locks and marks. Each history is checked for
-linearizability (Wing and Gong), with the two exceptions described in `is_linearizable`. Not modeled: consistency levels, fallback
-replicas, counters, and more than three replicas.
+It models one key on three replicas. Clients send blind SETs, reads and APPENDs, and any node may act as the
+primary for an APPEND. The model generates random histories with arbitrary message order, clock skew, lost
+messages and node restarts. A node that restarts keeps its row, but loses its locks and all other state in
+memory. Each history is checked for linearizability with the algorithm of Wing and Gong, allowing the two
+exceptions described in `is_linearizable`. The model omits consistency levels, fallbacks, counters, and
+clusters with more than three replicas.
 
     tests/models/rmw.py            check that all histories pass, and that each planted bug is detected
-    tests/models/rmw.py BUG SEED   print one history
+    tests/models/rmw.py BUG SEED   print the history of SEED with the planted bug BUG
 """
 
 import random
@@ -15,15 +17,17 @@ import sys
 
 NODES = range(3)
 HISTORIES = 20_000
-# Planted bugs. Each must cause a violation within HISTORIES histories.
+# Bugs that can be planted in the protocol, to test the linearizability check.
+# Each must cause a violation within HISTORIES histories.
 BUGS = {
-    "accepts-any-row": "a replica accepts a row without comparing its own",
+    "accepts-any-row": "a replica accepts a row without checking that it holds the row that the primary expects",
     "primary-first": "the primary stores its row before a replica has accepted it",
     "unlocked": "a replica compares and stores without locking the key",
-    "unmarked": "an RMW does not mark the key, so concurrent SETs are not retried",
+    "unmarked": "an RMW does not raise the key's marks (see `World`), so concurrent SETs are not retried",
     "superseded-ignored": "a SET that may have been superseded is not retried",
     "retried-once": "a SET that RMWs keep superseding is retried only once",
 }
+# The bug that is currently planted, or "" for the correct protocol.
 BUG = ""
 
 
@@ -31,8 +35,11 @@ class World:
     """Three nodes and the network between them. `run` generates one random history from the seed.
 
     A row is `(version, value)`, a version is `(timestamp, node)`, and a value is a tuple of the IDs of the operations that wrote it.
-    A node's `mark` is an upper bound on the timestamps of the writes that it has seen, and `rmw_mark` is the same for RMWs only.
+    Each node keeps two *marks* for the key. `mark` is an upper bound on the timestamps of all writes that the
+    node has seen, and `rmw_mark` is an upper bound on those of the RMWs alone. The marks tell the node whether
+    a row that arrives may already have been superseded.
     """
+
     def __init__(self, seed):
         self.rng = random.Random(seed)
         rng = self.rng
@@ -42,15 +49,19 @@ class World:
         self.lock_holder, self.lock_queue = [None] * 3, [[] for _ in NODES]
         self.incarnation = [0] * 3
         self.now, self.events, self.history = 0, [], []
-        self.faults = rng.choice([0, 0, 1, 2])
+        # 0: no faults. 1: messages may be lost. 2: in addition, a node crashes.
+        self.fault_level = rng.choice([0, 0, 1, 2])
 
     # -- Messages
     def send(self, source, target, callback, *args, lost=None):
-        """Runs `callback` on `target` later, and advances its clock to the sender's. If the message is lost, runs `lost` on `source`."""
+        """Sends a message. When it arrives, `target` advances its clock to that of `source`, and runs `callback`.
+
+        If the message is lost, `source` runs the callback `lost` instead.
+        """
         source_incarnation, target_incarnation, clock = self.incarnation[source], self.incarnation[target], self.clock[source]
 
         def arrive():
-            if self.incarnation[target] != target_incarnation or source != target and self.faults and self.rng.random() < 0.05:
+            if self.incarnation[target] != target_incarnation or source != target and self.fault_level and self.rng.random() < 0.05:
                 if lost:
                     self.events.append((source, source_incarnation, lost))
                 return
@@ -59,7 +70,8 @@ class World:
 
         self.events.append((None, 0, arrive))
 
-    def local(self, node, callback, *args):
+    def schedule(self, node, callback, *args):
+        """Runs `callback` on `node` later, unless the node crashes first."""
         self.events.append((node, self.incarnation[node], lambda: callback(*args)))
 
     def next_version(self, node):
@@ -67,7 +79,10 @@ class World:
         return (self.clock[node], node)
 
     def put(self, node, row):
-        """Stores a row. Returns 2 if an RMW may have superseded it, 1 if another write may have, and otherwise 0."""
+        """Stores `row` on `node`, unless the node has a newer one.
+
+        Returns 2 if an RMW may have superseded the row, 1 if only a SET may have, and otherwise 0.
+        """
         superseded = 2 if self.rmw_mark[node] >= row[0][0] else int(self.mark[node] >= row[0][0])
         if row[0] > self.rows[node][0]:
             self.rows[node] = row
@@ -79,6 +94,7 @@ class World:
 
     # -- The key's lock on each node
     def lock(self, node, owner, callback, may_wait=True):
+        """Runs `callback` once `owner` has the lock. Returns False if the lock is taken and `may_wait` is false."""
         if self.lock_holder[node] is None:
             self.lock_holder[node] = owner
             callback()
@@ -94,26 +110,27 @@ class World:
         if self.lock_queue[node]:
             owner, callback = self.lock_queue[node].pop(0)
             self.lock_holder[node] = owner
-            self.local(node, callback)
+            self.schedule(node, callback)
 
     # -- SET
-    def set(self, coordinator, op, tries=0):
+    def set(self, coordinator, op, retries=0):
         row, started = (self.next_version(coordinator), (op["id"],)), self.now
-        state = {"acks": 0, "newer": 0, "finished": False}
+        state = {"acks": 0, "superseded": 0, "finished": False}
         incarnation = self.incarnation[coordinator]
 
-        def on_reply(newer):
+        def on_reply(superseded):
             if state["finished"] or self.incarnation[coordinator] != incarnation:
                 return
             state["acks"] += 1
-            state["newer"] = max(state["newer"], newer)
+            state["superseded"] = max(state["superseded"], superseded)
             if state["acks"] == 2:
                 state["finished"] = True
-                by_rmw = state["newer"] == 2 and BUG != "retried-once"
-                if (by_rmw or state["newer"] and tries == 0) and BUG != "superseded-ignored":
-                    # Advance the clock by one round trip, so that the retry is newer than RMWs that start while it is in flight.
+                by_rmw = state["superseded"] == 2 and BUG != "retried-once"
+                if (by_rmw or state["superseded"] and retries == 0) and BUG != "superseded-ignored":
+                    # Advance the clock by one round trip, so that the retried SET is also newer than the
+                    # RMWs that start while it is in flight.
                     self.clock[coordinator] += self.now - started if by_rmw else 0
-                    self.set(coordinator, op, tries + 1)
+                    self.set(coordinator, op, retries + 1)
                 else:
                     self.complete(op, None)
 
@@ -121,11 +138,11 @@ class World:
             self.send(coordinator, node, lambda node=node: self.send(node, coordinator, on_reply, self.put(node, row)))
 
     # -- APPEND, a read-modify-write
-    def rmw(self, primary, op, tries=0):
-        owner = (primary, op["id"], tries)
-        self.lock(primary, owner, lambda: self.propose(primary, op, owner, tries))
+    def rmw(self, primary, op, retries=0):
+        owner = (primary, op["id"], retries)
+        self.lock(primary, owner, lambda: self.propose(primary, op, owner, retries))
 
-    def propose(self, primary, op, owner, tries):
+    def propose(self, primary, op, owner, retries):
         version = self.next_version(primary)
         if BUG != "unmarked":
             self.mark[primary] = self.rmw_mark[primary] = max(self.mark[primary], version[0])
@@ -141,10 +158,11 @@ class World:
         def retry_or_abort():
             if self.incarnation[primary] != incarnation or state["ok"] or state["conflicts"] + state["lost"] < 2:
                 return
-            if state["lost"] or tries > 4:
-                # Give up without a reply. After a lost message, the row may or may not be stored on that replica.
+            if state["lost"] or retries > 4:
+                # Give up without replying to the client. If a message to or from a replica was lost, it is
+                # unknown whether that replica has stored the row.
                 return self.unlock(primary, owner)
-            self.read(primary, None, lambda _: (self.unlock(primary, owner), self.rmw(primary, op, tries + 1)), lambda: self.unlock(primary, owner))
+            self.read(primary, None, lambda _: (self.unlock(primary, owner), self.rmw(primary, op, retries + 1)), lambda: self.unlock(primary, owner))
 
         def lost():
             state["lost"] += 1
@@ -179,7 +197,8 @@ class World:
 
         if BUG == "unlocked":
             return compare()
-        # To prevent deadlock, a proposal waits for the lock only if its primary precedes this replica. Otherwise it is rejected.
+        # To prevent deadlock, a proposal waits for the lock only if its primary has a lower node
+        # number than this replica. Otherwise the proposal is rejected.
         if not self.lock(node, owner, compare, may_wait=primary < node):
             self.send(node, primary, on_reply, node, False, lost=lost)
 
@@ -237,7 +256,7 @@ class World:
         rng = self.rng
         for op_id in range(rng.choice([4, 5, 6, 7])):
             self.events.append((None, 0, (rng.choice(["set", "append", "append", "read"]), op_id)))
-        if self.faults == 2:
+        if self.fault_level == 2:
             self.events.append((None, 0, "crash"))
         for _ in range(3000):
             if not self.events:
@@ -274,7 +293,8 @@ class World:
 def is_linearizable(history):
     """Returns whether some sequential order explains the history, with two exceptions to strict linearizability.
 
-    A SET may take effect twice while it is in progress. A read may return an unacknowledged write that never takes effect.
+    First, a SET may take effect twice while it is in progress. Second, a read may return an unacknowledged
+    write that never takes effect.
     """
     never = 10**9
     ops = [dict(op, end=op["end"] or never, optional=False) for op in history]
@@ -315,7 +335,7 @@ def first_violation(histories):
 
 
 def main():
-    """Checks the correct protocol, and then each planted bug."""
+    """Checks that the correct protocol is linearizable, and then that each planted bug is detected."""
     global BUG
     if len(sys.argv) > 2:
         BUG = sys.argv[1]

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use super::{Client, Reply};
 
 const DOCUMENT: &str = include_str!("../../docs/siblings.md");
-/// The wall clock time between commands. Writes on two sides within the same millisecond have no time order,
-/// and the example states which write is newer.
+/// The wall clock time between commands. The example relies on a later write getting the greater version. If
+/// the two sides of the partition wrote within the same millisecond, either write could get it.
 const COMMAND_GAP: Duration = Duration::from_millis(5);
 
 /// The side of the partition to which a command of the example is sent.
@@ -31,7 +31,7 @@ pub(crate) enum NetworkEvent {
 
 /// The cluster on which the example runs.
 pub(crate) trait CartCluster {
-    /// A connection to a node of `side`.
+    /// A connection to a node on the given side of the partition.
     fn client(&mut self, side: Side) -> Client;
     /// Partitions or heals the network. Returns once the nodes have detected the change.
     fn apply_event(&mut self, event: NetworkEvent);
@@ -40,6 +40,7 @@ pub(crate) trait CartCluster {
 /// Runs the example and checks every reply. Siblings may be returned in any order, because their order
 /// depends on clocks.
 pub(crate) fn run_cart_example(cluster: &mut impl CartCluster) {
+    // The real causal context for each placeholder that the example uses, such as `C1`.
     let mut contexts: HashMap<String, String> = HashMap::new();
     let mut commands_run = 0;
     for step in steps() {
@@ -61,7 +62,7 @@ pub(crate) fn run_cart_example(cluster: &mut impl CartCluster) {
     assert!(commands_run > 8, "the example was not found in docs/siblings.md");
 }
 
-/// Waits until the wall clock, which all local nodes share, has advanced.
+/// Waits until the wall clock, which all local nodes share, has advanced by [`COMMAND_GAP`].
 fn wait_for_clock_to_advance() {
     let started = SystemTime::now();
     while started.elapsed().is_ok_and(|elapsed| elapsed < COMMAND_GAP) {
@@ -105,6 +106,8 @@ fn steps() -> Vec<Step> {
     steps
 }
 
+/// Compares `reply` with the `expected` lines of the example. If they start with a line such as `context C1`,
+/// saves the causal context of the reply in `contexts` under that placeholder.
 fn check_reply(command: &str, reply: Reply, expected: &[String], contexts: &mut HashMap<String, String>) {
     let Some(name) = expected.first().and_then(|line| line.strip_prefix("context ")) else {
         let text = match reply {

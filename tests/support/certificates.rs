@@ -1,4 +1,4 @@
-//! Test CAs, their certificate files, and a TLS client.
+//! Certificate authorities (CAs) for tests, their certificate files, and a TLS client.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -13,7 +13,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// The reply timeout.
+/// How long a client waits for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A CA and the directory of its files.
@@ -22,7 +22,7 @@ pub(crate) struct CertificateAuthority {
     dir: PathBuf,
 }
 
-/// A certificate and its key.
+/// The paths of a certificate and of its private key.
 #[derive(Clone)]
 pub(crate) struct CertificateFiles {
     pub(crate) cert: PathBuf,
@@ -41,11 +41,13 @@ impl CertificateAuthority {
         CertificateAuthority { issuer, dir }
     }
 
+    /// The path of the CA's own certificate.
     pub(crate) fn file(&self) -> PathBuf {
         self.dir.join("ca.crt")
     }
 
-    /// Issues a certificate into the files `name.crt` and `name.key`, replacing existing ones.
+    /// Issues a certificate, and writes it and its private key to the files `{name}.crt` and `{name}.key`.
+    /// Existing files are overwritten.
     pub(crate) fn issue(&self, name: &str) -> CertificateFiles {
         self.issue_until(name, 2096)
     }
@@ -65,7 +67,7 @@ impl CertificateAuthority {
         identity
     }
 
-    /// The flags of a node that presents the given certificate and trusts this CA.
+    /// The command-line flags that make a node present the certificate `identity` and trust this CA.
     pub(crate) fn flags(&self, identity: &CertificateFiles) -> Vec<String> {
         let files = [("cert", &identity.cert), ("key", &identity.key), ("ca-cert", &self.file())];
         let flag = |(name, file): (&str, &PathBuf)| [format!("--tls-{name}-file"), path_text(file)];
@@ -113,7 +115,8 @@ impl TlsClient {
         let socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         let mut client = TlsClient { stream: BufReader::new(StreamOwned::new(connection, socket)) };
-        // A server reports a rejected client certificate only after the client's part of the handshake.
+        // Complete the client's side of the handshake. This may succeed even if the server rejects the
+        // client's certificate, because the server reports that only afterward.
         client.stream.get_mut().flush()?;
         Ok(client)
     }
@@ -133,7 +136,8 @@ impl TlsClient {
         self.stream.get_mut().write_all(request.as_bytes())?;
         let mut reply = Vec::new();
         match self.stream.read_to_end(&mut reply) {
-            // The server's `close_notify` is lost if its socket buffer is full at that moment.
+            // Tolerate `UnexpectedEof`, which means that the connection closed without the TLS `close_notify`
+            // alert. The server cannot send that alert if its socket buffer is full when it closes.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
             _ => String::from_utf8(reply).map_err(io::Error::other),
         }

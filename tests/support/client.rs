@@ -5,7 +5,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-/// The reply timeout.
+/// How long a client waits for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A reply.
@@ -30,7 +30,7 @@ impl Reply {
         Reply::Simple("OK".into())
     }
 
-    /// A string or status as text.
+    /// The text of a simple string or a bulk string. Panics for any other reply.
     pub(crate) fn text(self) -> String {
         match self {
             Reply::Simple(text) => text,
@@ -104,7 +104,7 @@ impl Client {
         self.try_call(&line.split_whitespace().map(str::as_bytes).collect::<Vec<_>>())
     }
 
-    /// A field of `GYRE STATUS` as text. A list has one item per line.
+    /// A field of `GYRE STATUS` as text. If the field is an array, the text has one line for each item.
     pub(crate) fn status(&mut self, name: &str) -> String {
         let status = self.run("GYRE STATUS");
         match status.field(name) {
@@ -115,7 +115,7 @@ impl Client {
         }
     }
 
-    /// The value of `name` in a section of INFO.
+    /// The value of `name` in a section of `INFO`.
     pub(crate) fn info(&mut self, section: &str, name: &str) -> String {
         let info = self.run(&format!("INFO {section}")).text();
         let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
@@ -153,8 +153,8 @@ impl Client {
     /// Reads until the server closes the connection.
     pub(crate) fn read_until_close(mut self) -> io::Result<Vec<u8>> {
         let mut received = Vec::new();
-        // A client that keeps sending after an error may receive a reset. Return the data that arrived before
-        // it.
+        // If the server closes the connection while the client is still sending, the client may receive a TCP
+        // reset. Return the data that arrived before the reset.
         match self.stream.read_to_end(&mut received) {
             Ok(_) => Ok(received),
             Err(error) if error.kind() == io::ErrorKind::ConnectionReset && !received.is_empty() => {
@@ -164,7 +164,7 @@ impl Client {
         }
     }
 
-    /// Half-closes the connection.
+    /// Closes the sending direction of the connection. Replies can still be received.
     pub(crate) fn finish_sending(&self) {
         // Fails only if the server has already closed the connection.
         let _ = self.stream.get_ref().shutdown(Shutdown::Write);

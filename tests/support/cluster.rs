@@ -1,4 +1,4 @@
-//! A test cluster: nodes started together with the same seeds.
+//! A test cluster: nodes that are started together, with the same list of seed addresses.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -11,7 +11,7 @@ use super::{Client, Node, eventually, eventually_equals};
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     nodes_added: usize,
-    // Declared after the nodes, so that it is dropped after them.
+    // Declared after `nodes`, so that the processes are killed before their directory is deleted.
     dir: TempDir,
 }
 
@@ -21,13 +21,13 @@ impl Cluster {
         Cluster::start_with(count, &[])
     }
 
-    /// Starts a cluster whose nodes all have `flags`.
+    /// Starts a cluster of `count` nodes, and passes the command-line `flags` to each of them.
     pub(crate) fn start_with(count: usize, flags: &[&str]) -> Cluster {
         Cluster::start_with_builder(count, flags, |_, dir, name| Node::new(dir, name))
     }
 
-    /// Starts a cluster whose nodes all have `flags`. `node` builds each node from its index, directory and
-    /// name.
+    /// Like [`Cluster::start_with`], but calls the closure `node` to create each node. Its arguments are the
+    /// node's index, the cluster's directory and the node's name.
     pub(crate) fn start_with_builder(
         count: usize,
         flags: &[&str],
@@ -79,7 +79,7 @@ impl Cluster {
         self.nodes.iter().map(Node::client).collect()
     }
 
-    /// Waits until every node outside `down` reports `down.len()` nodes as down.
+    /// Waits until every node whose index is not in `down` reports `down.len()` nodes as down.
     pub(crate) fn wait_until_marked_down(&self, down: &[usize]) {
         for (index, node) in self.nodes.iter().enumerate() {
             if !down.contains(&index) {

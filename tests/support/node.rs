@@ -12,7 +12,7 @@ use super::{Client, Reply, eventually, ports};
 
 const LOG_TAIL_LINES: usize = 25;
 
-/// A server with its directory and ports, running or not.
+/// A node's data directory and ports, and its server process while it is running.
 pub(crate) struct Node {
     pub(crate) host: IpAddr,
     pub(crate) port: u16,
@@ -70,7 +70,8 @@ impl Node {
         let mut command = self.server_command();
         command.arg("server").arg("--dir").arg(&self.data_dir);
         command.args(["--port", &self.port.to_string(), "--peer-port", &self.peer_port.to_string()]);
-        // Two dozen servers share the machine, so use few threads, little memory and long timeouts.
+        // Tests run in parallel, so two dozen servers may share the machine. Therefore use few threads,
+        // little memory and long timeouts.
         let host = self.host.to_string();
         let defaults = [
             ("--workers", "2"),
@@ -78,7 +79,8 @@ impl Node {
             ("--bind", &host),
             ("--request-timeout-ms", "20000"),
             ("--stall-timeout-ms", "10000"),
-            // The default HTTP port may have been allocated to another test.
+            // Disable HTTP, because its default port (the client port plus 1000) may have been allocated to
+            // another test.
             ("--http-port", "0"),
         ];
         for (name, value) in defaults {
@@ -163,8 +165,8 @@ impl Node {
         self.signal(Signal::STOP);
     }
 
-    /// Freezes the process and waits until all of its threads have stopped.
-    /// The signal is asynchronous, so a worker can still reply just after it.
+    /// Freezes the process and waits until all of its threads have stopped. [`Node::freeze`] only sends the
+    /// signal, so a worker may still reply to a request just after that method has returned.
     pub(crate) fn freeze_and_wait(&self) {
         self.freeze();
         let tasks = format!("/proc/{}/task", self.child.as_ref().unwrap().id());
@@ -234,7 +236,7 @@ impl Node {
         Client::try_connect(self.address()).unwrap()
     }
 
-    /// Waits until the node has loaded the ACL and serves clients, and returns a connection.
+    /// Waits until the node has loaded the ACL users and serves clients, and returns a connection.
     pub(crate) fn client_when_ready(&mut self) -> Client {
         let mut client = self.client_before_ready();
         eventually("the node serves clients", || match client.run("PING") {
@@ -244,7 +246,8 @@ impl Node {
         client
     }
 
-    /// Waits until the node accepts connections, and returns one. Commands may still fail with `UNAVAILABLE`.
+    /// Waits until the node accepts connections, and returns a connection. Commands may still fail with
+    /// `UNAVAILABLE`.
     pub(crate) fn client_before_ready(&mut self) -> Client {
         let address = self.address();
         eventually(&format!("{address} accepts connections"), || {
@@ -300,8 +303,9 @@ impl Node {
         });
     }
 
-    /// The server command, with the node's namespace and limits. The wrappers call `exec`, so the process ID
-    /// is the server's.
+    /// The command that runs `gyre`, wrapped in `ip netns exec` and `prlimit` if the node has a network
+    /// namespace or limits on open files. Both wrappers replace themselves with the program that they run, so
+    /// the child's process ID is that of the server.
     fn server_command(&self) -> Command {
         let program = gyre();
         let mut wrapper: Vec<String> = Vec::new();

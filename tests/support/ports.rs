@@ -7,9 +7,10 @@ const FIRST_PORT: u32 = 12_000;
 const PORT_COUNT: u32 = 8_000;
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// A loopback port that has no listener, and that no other test in this process receives.
+/// Returns a loopback port that has no listener. Each call returns a different port, so the tests in this
+/// process do not collide.
 pub(crate) fn free() -> u16 {
-    // A concurrent test run starts at a different offset.
+    // Derive the starting offset from the process ID, so that concurrent test processes try different ports.
     let start = std::process::id().wrapping_mul(67);
     for _ in 0..PORT_COUNT {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);

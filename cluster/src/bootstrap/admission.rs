@@ -1,4 +1,4 @@
-//! The member side of bootstrap: replies to nodes that do not belong to a cluster yet.
+//! The member side of bootstrap: replies to *fresh* nodes, which do not belong to a cluster yet.
 
 use super::BootstrapMessage;
 use crate::node::NodeId;
@@ -8,12 +8,14 @@ use crate::topology::{Topology, TopologyChanges};
 /// must be durable before the reply is sent.
 ///
 /// A fresh node that is not in the topology is told to request admission, and is then
-/// [admitted](Topology::admit) as Joining. A fresh node that is in the topology is sent it, and reclaims its
-/// membership if this shows that it has lost its disk. (The [handshake](crate::handshake) has ensured that no
-/// other live process has its ID.)
+/// [admitted](Topology::admit) in the state `Joining`. A fresh node that is already in the topology receives
+/// the topology as the reply. If the node concludes from the topology that it has lost its disk, it then
+/// reclaims its membership. (The [handshake](crate::handshake) has ensured that no other live process has the
+/// same node ID.)
 ///
 /// When a handshake reveals a fresh peer (cluster ID 0), a member should send [`BootstrapMessage::Formed`]
-/// unprompted, so that a seed that lost its disk learns that the cluster exists.
+/// without waiting for a message from that peer, so that a seed that lost its disk learns that the cluster
+/// exists.
 pub fn handle_fresh_node(
     topology: &mut Topology,
     from: NodeId,

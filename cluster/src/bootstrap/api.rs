@@ -8,27 +8,31 @@ use crate::wire::{Malformed, Reader};
 /// A node's bootstrap configuration.
 #[derive(Clone, Debug)]
 pub struct BootstrapOptions {
-    /// The node's prospective topology entry, with the incarnation of this start. Its state is ignored.
+    /// The entry that the node will have in the topology, with the node's current incarnation number.
     pub member: Member,
     pub cluster_name: String,
     pub replication_factor: u8,
     /// The configured seeds, which may include the node itself. Those beyond [`SEEDS_MAX`](super::SEEDS_MAX)
     /// are ignored.
     pub seeds: Vec<Endpoint>,
-    /// How long the set of nodes must be stable before a cluster is proposed, in milliseconds.
+    /// How long the set of nodes that would form the cluster must stay unchanged (*settle*) before the
+    /// cluster is proposed, in milliseconds.
     pub settle_ms: u64,
     /// Random bits from which the cluster ID is derived if this node proposes.
     pub random: u128,
     /// Whether the store holds data from an earlier cluster. Such a node may bootstrap a new cluster, but
-    /// never joins an existing one, which might have deleted the keys that it brings.
+    /// never joins an existing one. The existing cluster might have deleted some of the keys that the node
+    /// holds, and those keys would reappear.
     pub has_data: bool,
 }
 
-/// A promise to a proposer, persisted until the node belongs to a cluster.
+/// A node's promise to the proposer of a cluster that it will not form any other cluster. It is persisted
+/// until the node belongs to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Promise {
-    /// The proposer and attempt that were promised.
+    /// Identifies the proposer and the attempt to which the promise was given.
     pub ballot: BootstrapBallot,
+    /// The proposer's peer address.
     pub addr: Endpoint,
 }
 
@@ -82,8 +86,8 @@ pub enum BootstrapEvent {
     Tick,
 }
 
-/// An action for the caller. Perform effects in order, and make each save durable before starting any later
-/// effect.
+/// An action for the caller. Perform effects in order, and if an effect persists something, wait until that
+/// is durable before starting the next effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapEffect {
     /// Persist the promise durably, replacing any earlier one.
@@ -96,13 +100,16 @@ pub enum BootstrapEffect {
         /// The node's peer address.
         addr: Endpoint,
     },
-    /// The node now belongs to this cluster: persist all fields durably, then act on them.
+    /// The node now belongs to the cluster of `topology`. Persist all fields of this effect durably before
+    /// the node starts to act as a member.
     ///
     /// This is the state machine's final decision. From now on
-    /// [`handle_fresh_node`](super::handle_fresh_node) handles messages from fresh nodes.
+    /// [`handle_fresh_node`](super::handle_fresh_node) handles messages from nodes that do not belong to a
+    /// cluster yet.
     Join {
         topology: Topology,
-        /// The node's incarnation: the one in its options, or a higher one.
+        /// The node's incarnation number: the one in [`BootstrapOptions::member`], or a higher one if the
+        /// node has lost its disk.
         incarnation: u64,
         /// Whether the topology lists the node as owning data that this disk does not hold.
         has_lost_disk: bool,
@@ -124,13 +131,14 @@ pub enum WaitReason {
         /// The node that is configured with this seed.
         listed_by: NodeId,
     },
-    /// A required node is unresponsive.
-    #[error("node {node:?} is connected to the seeds but does not respond to this node")]
+    /// A *required* node is unresponsive. The required nodes are this node's seeds, their seeds, and so on.
+    #[error("node {node:?} is a direct or indirect seed of this node but does not respond")]
     Unresponsive { node: NodeId },
     /// A required node is configured with a different replication factor.
     #[error("node {node:?} is configured with replication factor {theirs}, this node with {ours}")]
     ReplicationFactor { node: NodeId, ours: u8, theirs: u8 },
-    /// The node has promised an attempt whose outcome it does not know.
+    /// This node has given its promise to a proposer, and does not know yet whether that proposer's cluster
+    /// has formed.
     #[error("node {:?} at {} proposed a cluster; waiting for its outcome", .0.ballot.proposer, .0.addr)]
     Promise(Box<Promise>),
     /// The seeds will form the cluster among themselves, and then invite or admit this node.
@@ -142,7 +150,7 @@ pub enum WaitReason {
         /// The expected proposer.
         from: NodeId,
     },
-    /// All required nodes are present, and more may still arrive.
+    /// All required nodes are present. This node waits briefly before it proposes, in case more nodes arrive.
     #[error("{nodes} nodes are ready to form a cluster")]
     Settling {
         /// Number of nodes present, including this one.

@@ -1,4 +1,8 @@
-//! Bootstrap attempts: proposing, promising, and committing or aborting.
+//! Attempts to form a cluster: proposing, promising, and committing or aborting.
+//!
+//! An attempt needs a promise from each *required* node: the proposer's seeds, their seeds, and so on. The
+//! other reachable nodes without a cluster are *optional*: they are invited, but the cluster can form without
+//! them. The [parent module](super) describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +13,14 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::topology::Member;
 
-/// How long an attempt waits for nodes outside the core, in milliseconds.
+/// How long an attempt waits for the promises of optional nodes, in milliseconds.
 pub(super) const OPTIONAL_NODES_TIMEOUT_MS: u64 = 1_000;
-/// How long an attempt waits for the core, in milliseconds.
+/// How long an attempt waits for the promises of required nodes, in milliseconds.
 pub(super) const ATTEMPT_TIMEOUT_MS: u64 = 4_000;
 /// Minimum backoff after a failed attempt, in milliseconds. Random jitter adds up to the same amount.
 const BACKOFF_MS: u64 = 500;
-/// A complete core waits at most this many settle periods for the set of other nodes to stabilize.
+/// Once the set of required nodes is stable, the proposer waits at most this many times `settle_ms` for the
+/// set of optional nodes to stop changing.
 const SETTLE_PERIODS_MAX: u64 = 5;
 
 /// An attempt in progress.
@@ -28,7 +33,8 @@ pub(super) struct Attempt {
     pub(super) invited: BTreeMap<NodeId, bool>,
 }
 
-/// The nodes that would be invited, and since when each set has been stable.
+/// The required and the optional nodes that an attempt would invite, each with its incarnation number, and
+/// the times since which the two sets have been unchanged.
 #[derive(Debug, Default)]
 pub(super) struct Settling {
     core: BTreeMap<NodeId, u64>,
@@ -64,7 +70,8 @@ impl Bootstrap {
         let message = if let Some(holder) = bound_to {
             BootstrapMessage::Busy { ballot, holder }
         } else {
-            // A proposer yields to a lower ID, and must end its own attempt before it promises.
+            // If this node has an attempt of its own, the other proposer has a lower ID and takes precedence.
+            // This node must end its own attempt before it promises.
             self.end_attempt(now);
             if self.promise.as_ref() != Some(&proposal) {
                 self.promise = Some(proposal.clone());
@@ -84,8 +91,9 @@ impl Bootstrap {
         }
     }
 
-    /// Handles a reply that `from` has promised `holder`. A node outside the core is left out of the attempt.
-    /// For a core node, the proposer with the higher ID yields.
+    /// Handles the reply of `from` that it has already given its promise to another proposer, `holder`. If
+    /// `from` is an optional node, it is left out of the attempt. If it is a required node, this node ends
+    /// its attempt if `holder` has a lower ID, and otherwise keeps waiting.
     pub(super) fn handle_busy(
         &mut self,
         now: MonoMicros,
@@ -119,7 +127,8 @@ impl Bootstrap {
             .map(|(&node, _)| node)
             .collect();
         let me = self.options.member.id;
-        // Recompute the core at commit time, since a node may have disappeared or changed its seeds.
+        // Recompute the required nodes at commit time, since a node may have disappeared or changed its
+        // seeds.
         let has_core_promised = matches!(self.core(now), Ok(Some(core))
             if core.iter().all(|node| *node == me || promised.contains(node)));
         let should_wait = age_ms < OPTIONAL_NODES_TIMEOUT_MS && promised.len() < attempt.invited.len();
@@ -218,6 +227,7 @@ impl Bootstrap {
     /// Aborts the current attempt, if any, and schedules an immediate status broadcast.
     pub(super) fn end_attempt(&mut self, now: MonoMicros) {
         if self.attempt.take().is_some() {
+            // The cluster ID is pseudorandom, so it also serves as the source of the jitter.
             let jitter = u64::try_from(self.cluster_id(self.attempts) % u128::from(BACKOFF_MS)).unwrap_or(0);
             self.retry_at = now.plus_millis(BACKOFF_MS + jitter);
             self.is_status_stale = true;

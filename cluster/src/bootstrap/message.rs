@@ -1,5 +1,8 @@
 //! Bootstrap messages and their encoding.
 //!
+//! The messages are sent by and to *fresh* nodes, which do not belong to a cluster yet. An encoded message is
+//! a type byte followed by the fields of that type. Below, `u16 × { … }` is a list preceded by its length.
+//!
 //! ```text
 //! type: u8 | 1 STATUS    member | seq: u64 | replication factor: u8 | aborted attempts: u64
 //!                        seeds: u16 × { address | option of node: u64 }
@@ -11,7 +14,7 @@
 //!          | 6 ADMIT     member
 //!          | 7 TOPOLOGY  topology
 //!          | 8 REJECTED  code: u8 | …
-//! ballot = proposer, incarnation, attempt: u64 | cluster id: u128
+//! ballot = proposer: u64 | incarnation: u64 | attempt: u64 | cluster id: u128
 //! ```
 //! Integers, strings, addresses, members and topologies are encoded as in the [topology](crate::topology).
 
@@ -28,6 +31,7 @@ pub const BOOTSTRAP_NODES_MAX: usize = 1_024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BootstrapBallot {
     pub proposer: NodeId,
+    /// The proposer's incarnation number.
     pub incarnation: u64,
     /// The attempt number within that incarnation, starting at 1.
     pub attempt: u64,
@@ -47,13 +51,13 @@ pub struct SeedView {
 /// The state that a fresh node periodically broadcasts to all nodes that it can reach.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootstrapStatus {
-    /// The node's prospective topology entry.
+    /// The entry that the node will have in the topology.
     pub member: Member,
-    /// Sequence number within this incarnation. A superseded status is ignored.
+    /// Sequence number within this incarnation. A status that arrives after a newer one is ignored.
     pub seq: u64,
     /// The node's configured replication factor.
     pub replication_factor: u8,
-    /// All of the node's attempts up to this number have aborted.
+    /// The node's attempts to form a cluster, up to and including the attempt with this number, have aborted.
     pub aborted_attempts: u64,
     pub seeds: Vec<SeedView>,
     /// The fresh nodes from which this node is receiving statuses.
@@ -68,6 +72,7 @@ pub enum BootstrapMessage {
     /// Requests a promise not to form any other cluster.
     Propose {
         ballot: BootstrapBallot,
+        /// The proposer's peer address.
         addr: Endpoint,
         /// The replication factor of the proposed cluster.
         replication_factor: u8,
@@ -181,8 +186,8 @@ impl BootstrapMessage {
     /// Decodes a message that occupies all of `bytes`.
     ///
     /// # Errors
-    /// [`Malformed`] if the encoding is invalid. This includes an unknown topology format, since the
-    /// handshake has negotiated the version.
+    /// [`Malformed`] if the encoding is invalid. A topology in an unknown format also counts as malformed,
+    /// because the two nodes agreed on a version during their handshake.
     pub fn decode(bytes: &[u8]) -> Result<BootstrapMessage, Malformed> {
         if let Some((7, encoded)) = bytes.split_first() {
             let topology = Topology::decode(encoded).map_err(|_| Malformed)?;
@@ -280,8 +285,9 @@ impl AdmissionError {
 }
 
 impl From<TopologyError> for AdmissionError {
-    /// Converts an error from [`Topology::admit`]. The member was decoded, so its fields are known to be
-    /// within their limits.
+    /// Converts an error from [`Topology::admit`]. The error cannot be `InvalidMember`, because decoding the
+    /// request has already checked the member's fields. Every error other than a used ID therefore means that
+    /// the cluster is full.
     fn from(error: TopologyError) -> AdmissionError {
         match error {
             TopologyError::IdAlreadyUsed { id } => AdmissionError::IdInUse { id },

@@ -1,8 +1,9 @@
-//! Deterministic simulation of bootstrap under faults. In each seeded world, processes start late, crash at
-//! any point and restart, while the network delays, reorders, drops and duplicates messages and cuts links.
+//! Deterministic simulation of bootstrap under faults. Each *world* is one run, determined by a random seed,
+//! in which processes start late, crash at any point and restart, while the network delays, reorders, drops
+//! and duplicates messages and cuts links.
 //!
 //! Safety, checked at every step: all persisted topologies belong to one cluster. Liveness, checked after the
-//! faults stop: every process is a member of it.
+//! faults stop: every process is a member of that cluster.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -39,11 +40,14 @@ enum Role {
 
 struct Process {
     id: NodeId,
+    /// The process's seed nodes, as indexes into `World::processes`.
     seeds: Vec<usize>,
     role: Role,
     /// Number of starts, which is also the incarnation.
     incarnation: u64,
+    /// The encoded promise on the simulated disk.
     promise: Option<Vec<u8>>,
+    /// The encoded topology on the simulated disk.
     topology: Option<Vec<u8>>,
     /// The processes that this one can send to.
     links: BTreeSet<usize>,
@@ -62,12 +66,13 @@ pub(super) struct World {
     delay_ms: u64,
     crash_per_mille: u64,
     settle_ms: u64,
-    /// Whether a process may propose even if it does not have the lowest ID in its core.
+    /// Whether a process may propose even if it does not have the lowest ID among itself and its direct and
+    /// indirect seeds.
     has_competing_proposers: bool,
     /// Maximum downtime of a crashed process.
     downtime_ms_max: u64,
     faults_until_ms: u64,
-    /// If set, seed lists change across restarts, and every list includes this process.
+    /// If set, seed lists change across restarts, and every list includes the process with this index.
     root: Option<usize>,
 }
 
@@ -131,7 +136,8 @@ impl World {
         }
     }
 
-    /// A fault-free world. Each process is given as its seeds and its start time.
+    /// A fault-free world. Each entry of `processes` holds the indexes of the seed nodes of one process, and
+    /// its start time in milliseconds.
     pub(super) fn fault_free(processes: &[(&[usize], u64)]) -> World {
         let seeds = processes.iter().map(|(seeds, _)| seeds.to_vec()).collect();
         let mut world = World::with_seeds(seeds, Rng::with_seed(processes.len() as u64));
@@ -163,7 +169,7 @@ impl World {
         for process in 0..count {
             let at = self.rng.u64(..start_window_ms);
             self.schedule(at, SimEvent::Start { process });
-            // Every process is restarted after the faults stop.
+            // Start the process again after the faults stop, in case it is down then.
             self.schedule(FAULTS_UNTIL_MS + 100, SimEvent::Start { process });
             let crashes = if self.rng.u64(..100) < 40 { 1 + self.rng.u64(..crashes_max) } else { 0 };
             for _ in 0..crashes {
@@ -250,6 +256,8 @@ impl World {
                 }
             }
             SimEvent::Deliver { from, to, bytes } => {
+                // Only the recipient is checked: a message in flight arrives even if its sender has crashed
+                // since.
                 if self.can_reach(to, to) {
                     self.deliver(from, to, &bytes);
                 }
@@ -264,7 +272,8 @@ impl World {
             self.processes[index].seeds = seed_list_with(&mut self.rng, self.processes.len(), root);
         }
         let (random, now, settle_ms) = (u128::from(self.rng.u64(..)) << 64, self.now(), self.settle_ms);
-        // Competing proposers stop with the faults, so that the designated one can win.
+        // A process that starts after the faults have stopped does not compete, so that the regular proposer,
+        // the one with the lowest ID, can succeed.
         let has_competing_proposers = self.has_competing_proposers && self.are_faults_enabled();
         let process = &mut self.processes[index];
         process.incarnation += 1;
@@ -427,6 +436,7 @@ impl World {
         }
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
+        // Deliver 5% of the messages twice.
         for _ in 0..=u64::from(self.rng.u64(..100) < 5) {
             let delay = self.delay();
             self.schedule(delay, SimEvent::Deliver { from, to, bytes: bytes.clone() });
@@ -484,7 +494,8 @@ fn seed_list_with(rng: &mut Rng, count: usize, root: usize) -> Vec<usize> {
     list
 }
 
-/// Random seed lists that all lead to one node, which is the condition that guarantees a single cluster.
+/// Random seed lists in which some node is a direct or indirect seed of all other nodes. Bootstrap guarantees
+/// a single cluster under that condition.
 fn seed_lists(rng: &mut Rng, count: usize) -> Vec<Vec<usize>> {
     loop {
         let density = 1 + rng.u64(..3);

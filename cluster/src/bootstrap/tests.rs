@@ -1,4 +1,7 @@
 //! Unit tests of individual bootstrap properties. The simulation tests them together, under faults.
+//!
+//! A proposer's *required* nodes are its seeds, their seeds, and so on. Any other node that it invites to the
+//! new cluster is *optional*.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -51,6 +54,8 @@ fn propose(ballot: BootstrapBallot) -> BootstrapEvent {
     BootstrapEvent::Message { from: ballot.proposer, message }
 }
 
+/// A status of node `id`. Each seed is given as the index of its address and the ID of the node at that
+/// address, or 0 if the seed is unreachable.
 fn status(
     id: u64,
     incarnation: u64,
@@ -172,7 +177,7 @@ fn a_promise_survives_a_restart_and_ends_when_the_proposer_restarts() {
     let promise = Promise { ballot: ballot(2, 4, 1), addr: address(2) };
     let saved = Some(Promise::decode(&promise.encode()).unwrap());
     let (mut bootstrap, effects) = start(options(5, 2, &[]), saved);
-    assert!(effects.is_empty(), "the promise also forbids a single-node cluster");
+    assert!(effects.is_empty(), "a node that has promised must not form a single-node cluster");
     let dial = BootstrapEffect::Dial { node: NodeId(2), addr: address(2) };
     assert!(step(&mut bootstrap, 100, BootstrapEvent::Tick).contains(&dial));
     assert_eq!(bootstrap.wait_reason(at(100)), WaitReason::Promise(Box::new(promise)));
@@ -207,10 +212,12 @@ fn a_proposer_yields_to_a_lower_id_but_not_to_a_higher_one() {
     let effects = step(&mut bootstrap, 600, propose(lower));
     assert_eq!(sent_messages(&effects), [&BootstrapMessage::Accept { ballot: lower }]);
     let effects = step(&mut bootstrap, 700, message(6, BootstrapMessage::Accept { ballot: own }));
-    assert!(!bootstrap.is_done() && sent_messages(&effects).is_empty(), "its own attempt has ended");
+    assert!(!bootstrap.is_done() && sent_messages(&effects).is_empty(), "node 5 has ended its own attempt");
 }
 
-/// Node 5 at the moment it proposes. Its seeds 6 and 7 list all three nodes, and node 8 is outside the core.
+/// Returns node 5 at the moment it proposes a cluster, with its ballot and the time in milliseconds. Nodes 6
+/// and 7 are its seeds, and both have node 5 as a seed, so these three nodes are required. Node 8 is no
+/// node's seed, so it is optional.
 fn proposer_of_three() -> (Bootstrap, BootstrapBallot, u64) {
     let (mut bootstrap, _) = start(options(5, 1, &[6, 7]), None);
     step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(6) });
@@ -218,7 +225,7 @@ fn proposer_of_three() -> (Bootstrap, BootstrapBallot, u64) {
     for ms in (0..=10 * SETTLE_MS).step_by(100) {
         let effects = deliver_statuses(&mut bootstrap, ms);
         if let Some(BootstrapMessage::Propose { ballot, .. }) = sent_messages(&effects).first() {
-            assert_eq!(sent_messages(&effects).len(), 3, "the node outside the core is invited too");
+            assert_eq!(sent_messages(&effects).len(), 3, "the optional node is invited too");
             return (bootstrap, *ballot, ms);
         }
     }
@@ -251,7 +258,7 @@ fn a_proposer_needs_a_promise_from_every_core_node() {
         }
         assert!(!bootstrap.is_done());
     }
-    assert_eq!(aborted_attempts, ballot.attempt, "its status reports that the attempt has ended");
+    assert_eq!(aborted_attempts, ballot.attempt, "the proposer reports that the attempt has ended");
     step(
         &mut bootstrap,
         proposed_at + ATTEMPT_TIMEOUT_MS + 400,
@@ -266,7 +273,7 @@ fn an_unresponsive_node_outside_the_core_is_left_out() {
     for id in [6, 7] {
         step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Accept { ballot }));
     }
-    assert!(!bootstrap.is_done(), "the proposer waits for the node outside the core");
+    assert!(!bootstrap.is_done(), "the proposer waits for the optional node");
     deliver_statuses(&mut bootstrap, proposed_at + OPTIONAL_NODES_TIMEOUT_MS - 1);
     let effects = step(&mut bootstrap, proposed_at + OPTIONAL_NODES_TIMEOUT_MS, BootstrapEvent::Tick);
     let BootstrapEffect::Join { topology, .. } = &effects[0] else { panic!("{effects:?}") };
@@ -300,7 +307,7 @@ fn a_node_that_lost_its_disk_rejoins_with_a_higher_incarnation() {
         panic!("{effects:?}")
     };
     let (changed, response) = handle_fresh_node(&mut topology, NodeId(1), request);
-    assert!(!changed.any(), "an already used incarnation is not readmitted");
+    assert!(!changed.any(), "a node is not readmitted under an incarnation number that it has used before");
     assert_eq!(response, Some(BootstrapMessage::Topology(Box::new(topology.clone()))));
 
     let effects = step(&mut bootstrap, 2, topology_message(&topology));
@@ -308,9 +315,9 @@ fn a_node_that_lost_its_disk_rejoins_with_a_higher_incarnation() {
     assert!(!bootstrap.is_done());
     let stale = topology.clone();
     let (changed, _) = handle_fresh_node(&mut topology, NodeId(1), &request);
-    assert!(changed.members && !changed.plan, "the plan does not change");
+    assert!(changed.members && !changed.plan, "the assignment of slots does not change");
     assert!(!handle_fresh_node(&mut topology, NodeId(1), &request).0.any(), "admission is idempotent");
-    // A member with a stale topology receives the same request.
+    // If a member sends a topology from before the admission, the node repeats its request.
     assert_eq!(sent_messages(&step(&mut bootstrap, 3, topology_message(&stale))), [&request]);
     let effects = step(&mut bootstrap, 4, topology_message(&topology));
     let [BootstrapEffect::Join { topology, incarnation: 8, has_lost_disk: true }] = &effects[..] else {
@@ -348,7 +355,7 @@ fn a_node_with_data_may_bootstrap_but_not_join_an_existing_cluster() {
     let promise = Promise { ballot: BootstrapBallot { cluster_id: 9, ..ballot(2, 1, 1) }, addr: address(2) };
     let (mut bootstrap, _) = start(with_data(), Some(promise));
     step(&mut bootstrap, 1, topology_message);
-    assert!(bootstrap.is_done(), "it took part in this cluster's bootstrap");
+    assert!(bootstrap.is_done(), "a node with data may join the cluster that it has promised to form");
 }
 
 #[test]

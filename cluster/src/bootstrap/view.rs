@@ -1,5 +1,5 @@
-//! A fresh node's view of its peers: their latest statuses, and the core that must agree before a cluster
-//! forms.
+//! What a *fresh* node, one that does not belong to a cluster yet, knows about its peers: their latest
+//! statuses, and which of them are *required*, that is, must agree before a cluster forms.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,8 +12,8 @@ use crate::time::MonoMicros;
 /// Time without a status after which a node is dropped from the view, in milliseconds.
 const STATUS_RETENTION_MS: u64 = 60_000;
 
-/// The latest status received directly from each fresh node. Secondhand information is never used for
-/// decisions.
+/// The latest status received directly from each fresh node. A node that is only listed as reachable in
+/// another node's status is not part of the view.
 #[derive(Debug, Default)]
 pub(super) struct View {
     received: BTreeMap<NodeId, ReceivedStatus>,
@@ -26,8 +26,9 @@ struct ReceivedStatus {
 }
 
 impl View {
-    /// Records a status received at `now`. Returns whether it reveals a new node, incarnation or seed, which
-    /// should be propagated immediately.
+    /// Records a status received at `now`. Returns whether the sender is new, has restarted, has become
+    /// reachable again, or reports a change in its seeds. In that case this node should broadcast its own
+    /// status immediately.
     pub(super) fn record(&mut self, now: MonoMicros, status: BootstrapStatus) -> bool {
         let is_full = self.received.len() >= BOOTSTRAP_NODES_MAX;
         match self.received.entry(status.member.id) {
@@ -61,7 +62,7 @@ impl View {
         self.received.get(&node).map(|received| &received.status)
     }
 
-    /// The node's latest status, if it is recent.
+    /// The node's latest status, if it arrived within the last [`REACHABLE_MS`].
     pub(super) fn recent_status(&self, now: MonoMicros, node: NodeId) -> Option<&BootstrapStatus> {
         self.received.get(&node).filter(|received| is_recent(now, received)).map(|received| &received.status)
     }
@@ -79,8 +80,8 @@ impl View {
         self.received.keys().copied()
     }
 
-    /// Whether the proposer's own status shows that the attempt has aborted: it ended the attempt, or
-    /// restarted without forming a cluster.
+    /// Whether the proposer's own status shows that the attempt has aborted: the proposer either ended the
+    /// attempt, or restarted without forming a cluster.
     pub(super) fn has_aborted(&self, ballot: &BootstrapBallot) -> bool {
         self.latest(ballot.proposer).is_some_and(|status| {
             let incarnation = status.member.incarnation;
@@ -89,14 +90,14 @@ impl View {
         })
     }
 
-    /// The core of `me`: itself and its transitive seeds.
+    /// The required nodes of `me`: `me` itself and its transitive seeds (its seeds, their seeds, and so on).
     ///
-    /// Returns `None` if `me` is not a transitive seed of every core node. Those nodes can form a cluster
-    /// without `me`, so one of them must propose.
+    /// Returns `None` if `me` is not a transitive seed of every required node. The nodes that do not depend
+    /// on `me` can form a cluster without it, so one of them must propose.
     ///
     /// # Errors
-    /// The reason that the core is incomplete: an unreachable seed, an unresponsive node, or a node with a
-    /// different replication factor.
+    /// The reason that the required nodes cannot form a cluster yet: an unreachable seed, an unresponsive
+    /// node, or a node with a different replication factor.
     pub(super) fn core(
         &self,
         now: MonoMicros,

@@ -1,39 +1,43 @@
 //! Clock agreement by median vote. Determines the *cluster time* that a node uses for timestamps and expiry:
 //! its own wall clock, unless the other members' clocks outvote it.
 //!
-//! An operator or a bad time server can set a wall clock wrong, but not a process's monotonic clock. The
+//! An operator or a bad time server can set a wall clock wrong, but cannot change the monotonic clock. The
 //! cluster time is therefore kept as an *offset* from the monotonic clock, and checked against the wall clock
-//! once a second. The local wall clock casts one vote, as does each recently measured member. Votes are
-//! offsets too. At least half of the votes lie on either side of the median, so a minority of wrong clocks
-//! cannot move it outside the range of the correct ones. (Lamport and Melliar-Smith, "Synchronizing Clocks in
-//! the Presence of Faults", 1985, use the mean after discarding outliers, but every remaining clock moves a
-//! mean.) Then:
+//! once a second. In that check, called a *round*, the local wall clock counts as one vote, and so does the
+//! wall clock of each member that was recently measured. A vote is that clock's offset from the local
+//! monotonic clock. At least half of the votes lie on either side of the median, so a minority of wrong
+//! clocks cannot move it outside the range of the correct ones. (Lamport and Melliar-Smith, "Synchronizing
+//! Clocks in the Presence of Faults", 1985, use the mean after discarding outliers. Gyre does not, because a
+//! wrong clock that is not discarded still shifts the mean.) The median determines the cluster time as
+//! follows:
 //!
 //! - If the wall clock is within the allowed drift of the median, the cluster time is the unmodified wall
 //!   clock.
 //! - Otherwise the cluster time is the median, until the wall clock is correct again.
 //!
-//! Between votes the cluster time advances with the monotonic clock, so a wall clock jump has no effect until
-//! it has been checked against the peers.
+//! Between rounds the cluster time advances with the monotonic clock, so a wall clock jump has no effect
+//! until it has been checked against the peers.
 //!
 //! **Ties.** An even number of votes has two medians, and any offset between them splits the votes evenly.
 //! The node picks the offset nearest to its previous cluster time. A clock that jumps is thus outvoted even
 //! in a two-node cluster, because both nodes can tell from their monotonic clocks which one jumped.
 //!
 //! A node that has just started has no previous cluster time, and uses the median of its peers' cluster times
-//! instead. If no peer has one, it takes the lower median, unless the timestamps that it issued before the
-//! restart would then lie in the future, in which case it takes the higher. This rules out a clock that was
-//! set back, and prefers the earlier of two plausible clocks: a timestamp that is too early is superseded by
-//! later writes, whereas one that is too late keeps winning.
+//! instead. If no peer has one, the node takes the lower median. However, if the timestamps that it issued
+//! before the restart would then lie in the future, the lower median must come from a clock that was set
+//! back, so the node takes the higher median. Of two plausible clocks, the earlier one is preferred because
+//! it does less harm if it is wrong: a write whose timestamp is in the past is superseded by later writes,
+//! whereas a write whose timestamp is in the future keeps overriding them.
 //!
-//! **Unreachable members.** The cluster time moves by more than the allowed drift only on recent votes from a
-//! majority of all members. A majority of the reachable ones is not enough: if three of five are reachable,
-//! two of those may be wrong. Without such a majority, the previously agreed time keeps advancing with the
-//! monotonic clock. A single-node cluster trusts its wall clock immediately, since no peer could ever confirm
-//! it.
+//! **Unreachable members.** The cluster time jumps by more than the allowed drift only if recent votes from a
+//! majority of all members support the jump. A majority of the reachable ones is not enough: if three of five
+//! members are reachable, two wrong clocks would outvote the third, although they are a minority of the
+//! cluster. Without such a majority, the previously agreed time keeps advancing with the monotonic clock. A
+//! single-node cluster trusts its wall clock immediately, since no peer could ever confirm it.
 //!
 //! **Startup.** A node has no cluster time, and must not issue timestamps, until it has the votes of a
-//! majority ([`VOTES_MAX`] always suffice) or [`STARTUP_WAIT_MS_MAX`] has elapsed.
+//! majority, or until [`STARTUP_WAIT_MS_MAX`] has elapsed. In a large cluster, [`VOTES_NEEDED_MAX`] votes
+//! count as a majority.
 //!
 //! Peers vote with their wall clocks, not their cluster times. Otherwise nodes that follow each other could
 //! drift away together.
@@ -52,25 +56,26 @@ use crate::message::ClockReading;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// Interval between clock votes, in milliseconds.
+/// Interval between rounds of voting, in milliseconds.
 pub const VOTE_INTERVAL_MS: u64 = 1_000;
-/// Interval between clock votes until the node has a cluster time, in milliseconds.
+/// Interval between rounds of voting until the node has a cluster time, in milliseconds.
 pub const STARTUP_VOTE_INTERVAL_MS: u64 = 100;
 /// How long a starting node waits for a majority before it uses the votes it has, in milliseconds.
 pub const STARTUP_WAIT_MS_MAX: u64 = 3_000;
 /// Number of votes, including the node's own, that counts as a majority in a large cluster.
 pub const VOTES_MAX: usize = 9;
-/// Number of peers probed per round, least recently probed first.
+/// Number of peers that are *probed* (asked for their clock reading) per round. The peers that were probed
+/// least recently go first.
 pub const PROBES_MAX: usize = 4;
 /// Number of peers probed per round until the node has a cluster time.
 pub const STARTUP_PROBES_MAX: usize = 16;
-/// Age beyond which a sample is discarded, in milliseconds.
+/// Age beyond which a sample (a measurement of one peer's clock) is discarded, in milliseconds.
 pub const SAMPLE_AGE_MS_MAX: u64 = 60_000;
 /// Maximum age of a sample that may move the cluster time by more than the allowed drift, in milliseconds. An
 /// older sample may show a wrong clock that has since been fixed.
 pub const FRESH_SAMPLE_AGE_MS_MAX: u64 = 5_000;
-/// How far the durable high-water mark, from which the HLC starts, may be ahead of the last timestamp, in
-/// milliseconds.
+/// After a restart, the HLC starts from a persisted upper bound on the timestamps that the node has issued.
+/// This is how far that bound may be ahead of the last issued timestamp, in milliseconds.
 const HIGH_WATER_MARK_LEAD_MS_MAX: u64 = 1_000;
 /// A sample is discarded if its error bound exceeds both half of the allowed drift and this value, in
 /// microseconds.
@@ -86,8 +91,8 @@ pub enum ClockState {
     Agreed,
     /// The clock is outside the allowed drift, so the cluster time follows the peers.
     Outvoted,
-    /// The clock has jumped and too few peers are reachable to confirm it, so the previous cluster time
-    /// continues.
+    /// The clock has jumped and too few peers are reachable to confirm it, so the previous cluster time keeps
+    /// advancing with the monotonic clock.
     Unconfirmed,
 }
 
@@ -103,12 +108,13 @@ impl ClockState {
     }
 }
 
-/// The result of a clock vote.
+/// The result of a round of voting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClockVerdict {
     /// The cluster time minus the monotonic clock, in microseconds.
     pub offset_us: i64,
-    /// The cluster time minus the wall clock, in microseconds. Zero while the wall clock is trusted.
+    /// The cluster time minus the wall clock, in microseconds. Zero while the cluster time follows the wall
+    /// clock.
     pub correction_us: i64,
     pub state: ClockState,
     /// Number of clocks compared, including this node's.
@@ -213,13 +219,13 @@ impl ClockAgreement {
         self.samples.iter().map(skew).collect()
     }
 
-    /// The result of the last vote.
+    /// The result of the last round.
     pub fn verdict(&self) -> ClockVerdict {
         self.verdict
     }
 
-    /// Runs a vote between the local wall clock `wall_us` and the other members' clocks, and updates the
-    /// cluster time. `members` includes this node, and `hlc` is its hybrid logical clock.
+    /// Runs a round of voting among the local wall clock `wall_us` and the other members' clocks, and updates
+    /// the cluster time. `members` includes this node, and `hlc` is this node's hybrid logical clock.
     pub fn run_round(&mut self, now: MonoMicros, wall_us: u64, hlc: Hlc, members: &[NodeId]) -> ClockVerdict {
         self.drop_stale_samples(now, members);
         let wall = offset_from_monotonic(now, wall_us);
@@ -255,6 +261,8 @@ impl ClockAgreement {
         self.has_cluster_time() || self.samples.len() + 1 >= votes_needed(members) || has_waited
     }
 
+    /// Returns the new cluster time and the state of the local wall clock. All times here are offsets from
+    /// the monotonic clock, in microseconds.
     fn vote(&self, now: MonoMicros, wall: i64, hlc: Hlc, members: usize) -> (i64, ClockState) {
         let previous = self.offset_us.or_else(|| self.median_peer_time());
         let reference = previous.unwrap_or(wall);

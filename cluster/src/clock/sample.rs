@@ -1,20 +1,21 @@
 //! A measurement of one peer's clock, by Cristian's algorithm ("Probabilistic Clock Synchronization", 1989).
 //!
-//! The probe carries no time, and the reply carries the peer's clock. The peer read its clock during the
-//! round trip, so the reading belongs to the midpoint, with an error of at most half the round trip however
-//! asymmetric the delays were.
+//! This node sends a request, the *probe*, and the peer replies with a reading of its clock. The peer took
+//! that reading at some point during the round trip. The reading is assumed to be from the midpoint, so the
+//! error is at most half the round trip, even if the two directions had very different delays.
 //!
-//! As in NTP's clock filter (RFC 5905, section 10), the sample with the shortest round trip is kept until age
-//! makes it less precise than a new one, so a delayed reply never degrades the estimate. However, a new
-//! sample that contradicts the old one shows that the clock was set, and replaces it.
+//! As in NTP's clock filter (RFC 5905, section 10), the sample with the shortest round trip is kept until its
+//! error bound, which grows with age, is no better than that of a new sample. A delayed reply therefore never
+//! degrades the estimate. However, a new sample that contradicts the old one shows that the peer's clock has
+//! been changed, so the new sample replaces the old one.
 
 use gyre_storage::Hlc;
 
 use crate::message::ClockReading;
 use crate::time::MonoMicros;
 
-/// Assumed maximum drift rate between two clocks, in microseconds per second. This is far more than quartz
-/// drifts, and as much as NTP slews.
+/// Assumed maximum drift rate between two clocks, in microseconds per second. A quartz clock drifts far less,
+/// but two clocks can diverge this fast while NTP is gradually correcting (slewing) them.
 const DRIFT_PPM: u64 = 1_000;
 
 /// A clock measurement with its error bound.
@@ -27,7 +28,8 @@ pub(super) struct Sample {
     measured_at: MonoMicros,
     /// When the peer last replied.
     responded_at: MonoMicros,
-    /// The peer's cluster time minus its wall clock, or `None` if it has no cluster time yet.
+    /// The peer's cluster time (the time that it uses after clock agreement) minus its wall clock, or `None`
+    /// if it has no cluster time yet.
     pub(super) correction_us: Option<i64>,
     /// The peer's hybrid logical clock.
     pub(super) hlc: Hlc,
@@ -76,8 +78,8 @@ impl Sample {
         newer
     }
 
-    /// The offset within the error bound that is nearest to `offset_us`, so that indistinguishable offsets
-    /// compare as equal.
+    /// Of all offsets within this sample's error bound, returns the one nearest to `offset_us`. If the sample
+    /// is too imprecise to be distinguished from `offset_us`, the result is thus exactly `offset_us`.
     pub(super) fn nearest_to(&self, offset_us: i64, now: MonoMicros) -> i64 {
         let error = to_signed(self.error_us(now));
         offset_us.clamp(self.offset_us.saturating_sub(error), self.offset_us.saturating_add(error))

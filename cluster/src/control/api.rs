@@ -32,7 +32,7 @@ use crate::transition::{Obstacle, REPLACE_AFTER_DEFAULT, STREAMING_RATE_DEFAULT,
 pub struct ControlOptions {
     /// This node.
     pub node: NodeId,
-    /// The actor ID for this process's counter cells. It changes on every start.
+    /// The actor ID for this process's counter and sibling cells. It changes on every start.
     pub actor: Actor,
     /// Random seed for peer selection.
     pub random_seed: u64,
@@ -48,13 +48,15 @@ pub struct ControlOptions {
 #[derive(Clone, Copy, Debug)]
 pub struct ControlSettings {
     pub gossip: GossipSettings,
-    /// The grace period: the minimum age of a tombstone before tombstone GC, and how long a member must be
-    /// down before it expires. A value greater than the time since 1970 disables both.
+    /// The grace period: the age that a tombstone must reach before tombstone GC removes it, and also how
+    /// long a member must be down before it expires. A period that reaches back before the Unix epoch
+    /// disables both tombstone GC and member expiry.
     pub tombstone_grace: Duration,
     /// How long a node may be down before hints are no longer stored for it. Capped at half of
     /// `tombstone_grace`.
     pub hint_window: Duration,
-    /// Hint replay rate, in keys per second.
+    /// The rate at which hints are *replayed* (delivered to the replicas that missed the writes), in keys per
+    /// second.
     pub hint_rate: u32,
     /// Interval between anti-entropy sessions. If zero, anti-entropy runs only where rows are known to be
     /// missing.
@@ -104,7 +106,7 @@ pub struct ControlContext {
     pub clients: u64,
     /// Whether any client uses client-side caching.
     pub are_keys_tracked: bool,
-    /// Whether all workers are connected to the same set of peers.
+    /// Whether all of this node's workers are connected to the same set of peers.
     pub are_workers_linked: bool,
     /// Whether the process is shutting down.
     pub is_stopping: bool,
@@ -126,13 +128,13 @@ pub enum ControlInput {
     /// A peer has replied to a [`Message::Ping`](crate::message::Message::Ping) with its clock reading.
     ClockReading {
         peer: NodeId,
-        /// When the ping was sent; also its nonce.
+        /// When the ping was sent. The ping carries this time as its nonce, and the reply echoes it.
         sent_at: MonoMicros,
         reading: ClockReading,
-        /// The timestamp of the reply.
+        /// The peer's hybrid logical clock when it replied.
         hlc: Hlc,
     },
-    /// The cluster has been bootstrapped, or its topology document has changed.
+    /// The cluster has been bootstrapped, or its topology has changed.
     Topology {
         topology: Box<Topology>,
         /// The current and future replicas of each slot ([`Rings::joint`](crate::topology::Rings)).
@@ -147,14 +149,14 @@ pub enum ControlInput {
     /// A [`StorageJob`] has completed.
     JobDone {
         result: JobResult,
-        /// Its run time, excluding the wait for a thread.
+        /// How long the job ran, excluding the time that it waited for a thread.
         elapsed: Duration,
     },
-    /// The replay of a hint has completed.
+    /// [`ControlEffect::Replay`] has completed.
     Replayed {
         target: NodeId,
         hint: Hint,
-        /// The record that the target now holds; `None` if it did not acknowledge.
+        /// The record that the target now holds; `None` if the target did not acknowledge the record.
         record: Option<Record>,
     },
     /// [`ControlEffect::Evict`] has completed and deleted `keys` keys.
@@ -162,19 +164,21 @@ pub enum ControlInput {
     /// Every coordinator has applied [`ControlEffect::Fence`], and all writes accepted before the fence are
     /// stored.
     Fenced {
-        /// The epoch.
+        /// The epoch of that fence.
         epoch: u64,
     },
-    /// An operator requests anti-entropy for all of this node's slots, with all of their replicas.
+    /// An operator requests that this node compare all of its slots with their other replicas by
+    /// anti-entropy.
     Repair,
-    /// An operator requests anti-entropy for these slots, run by all of their replicas.
+    /// An operator requests that every replica of these slots run anti-entropy for them.
     RepairEverywhere(SlotSet),
 }
 
 /// An action for the shell to perform.
 #[derive(Debug)]
 pub enum ControlEffect {
-    /// Send a message. Without a link it is dropped, and the sender times out or sends it again.
+    /// Send a message. If there is no link to `to`, the message is dropped, and the task that sent it either
+    /// times out or sends it again.
     Send {
         to: NodeId,
         /// The encoded [`Message`](crate::message::Message).
@@ -182,8 +186,8 @@ pub enum ControlEffect {
     },
     /// Run a storage operation on a thread that may block. Completes with [`ControlInput::JobDone`].
     Job(StorageJob),
-    /// Have a coordinator [replay](crate::coordinator::Coordinator::replay) the record of the hinted key.
-    /// Completes with [`ControlInput::Replayed`].
+    /// Have a coordinator [replay](crate::coordinator::Coordinator::replay) the hint, that is, send the
+    /// record of the hinted key to `target`. Completes with [`ControlInput::Replayed`].
     Replay { target: NodeId, hint: Hint },
     /// Have a coordinator [delete](crate::coordinator::Coordinator::delete_if_expired) a key whose collection
     /// has expired.
@@ -199,35 +203,37 @@ pub enum ControlEffect {
     },
     /// Notify every coordinator whether the peer has free disk space.
     PeerDiskSpace { peer: NodeId, has_free_space: bool },
-    /// Notify every coordinator of the targets for which `holder`, possibly this node, now holds hints.
+    /// Notify every coordinator that `holder`, which may be this node, now holds hints for the nodes in
+    /// `hint_targets`.
     HintTargets { holder: NodeId, hint_targets: HintTargetSet },
-    /// Connect to a node that is not yet in any topology document. Emitted repeatedly.
+    /// Connect to a node during bootstrap, before any topology lists it. Emitted repeatedly.
     Dial {
         node: NodeId,
         /// The node's peer address.
         addr: Endpoint,
     },
-    /// The node has joined a cluster: install its topology document.
+    /// The node has joined a cluster: install its topology.
     Join {
         topology: Box<Topology>,
-        /// Set if the cluster knows this node as a member with data that this disk lacks: the incarnation
-        /// under which it reclaims that identity.
+        /// `Some` if this node was already a member of the cluster but has lost its disk. Holds the
+        /// incarnation number under which the node reclaims its membership.
         rejoin_incarnation: Option<u64>,
     },
     /// Exit with this message: the problem needs an operator.
     Exit(String),
     /// Have every coordinator [reject](crate::coordinator::Coordinator::fence) requests from earlier epochs.
-    /// Completes with [`ControlInput::Fenced`] once all of them do and the writes accepted earlier are
-    /// stored.
+    /// Completes with [`ControlInput::Fenced`] once all coordinators reject such requests, and the writes
+    /// that they accepted earlier are stored.
     Fence {
-        /// The epoch.
+        /// The earliest epoch whose requests are still accepted.
         epoch: u64,
         /// Fence even if a peer may still send requests from an earlier epoch.
         is_forced: bool,
     },
-    /// The owners have chosen this plan by Paxos: write it to the topology document.
+    /// The owners have chosen this plan (the assignment of slots to nodes for an epoch) by Paxos. Write it to
+    /// the topology.
     PlanDecided(Box<Plan>),
-    /// Mark this member as expired in the topology document.
+    /// Mark this member as expired in the topology.
     ExpireMember(ExpiryVote),
     /// Invalidate client-side cache entries for these changes.
     Invalidate(WriteNotifications),
@@ -240,7 +246,7 @@ pub enum ControlEffect {
 pub enum ControlEvent {
     /// A storage operation failed.
     Failed {
-        /// The operation, worded to follow "cannot".
+        /// The operation, as a phrase that completes the log message "cannot …", such as "read hints".
         description: &'static str,
         error: StorageError,
     },
@@ -252,8 +258,8 @@ pub enum ControlEvent {
     },
     /// Bootstrap is still waiting, for this reason.
     BootstrapWaiting(String),
-    /// Paxos failed to choose the next ring plan and will be retried. Lists the voters that did not reply,
-    /// and those that rejected the proposal with their reasons.
+    /// Paxos failed to choose the assignment of slots for the next epoch, and will be retried. Lists the
+    /// voters that did not reply, and those that rejected the proposal with their reasons.
     PaxosFailed(ProposalStatus),
     /// A file failed its checksum; salvage is starting.
     CorruptionDetected,
@@ -264,17 +270,19 @@ pub enum ControlEvent {
         /// Whether those slots have other replicas.
         has_replicas: bool,
     },
-    /// The result of comparing this node's wall clock with its peers'. Repeated while the clock is wrong.
+    /// The result of comparing this node's wall clock with its peers'. The event is repeated while this
+    /// node's clock is wrong.
     Clock(ClockVerdict),
-    /// A peer's clock skew has exceeded the limit or returned within it. Reported only while this node's own
-    /// clock is correct.
+    /// A peer's clock skew has exceeded the allowed drift, or is within the allowed drift again. Reported
+    /// only while this node's own clock is correct.
     PeerClock {
         /// The peer and its skew.
         skew: Skew,
-        /// Whether the skew exceeds the limit.
+        /// Whether the skew exceeds the allowed drift.
         is_skewed: bool,
     },
-    /// The given peer has been down for longer than the hint window, so no more hints are stored for it.
+    /// The given peer has been down for longer than [`ControlSettings::hint_window`], so no more hints are
+    /// stored for it.
     HintsClosed(NodeId),
     /// An anti-entropy session has ended.
     RepairSessionEnded {
@@ -296,11 +304,11 @@ pub struct ControlStatus {
     pub clock: ClockVerdict,
     /// The skew of each peer's wall clock at that comparison.
     pub skews: Vec<Skew>,
-    /// The gossip state of the other members after the last round, sorted by ID.
+    /// The state of the other members after the last gossip round, sorted by ID.
     pub peers: Vec<PeerView>,
-    /// How long this node has observed each down member to be down.
+    /// For each member that is down, how long this node has observed it to be down.
     pub downtimes: BTreeMap<NodeId, Duration>,
-    /// Hint replay status for each target.
+    /// The status of hint replay for each node for which this node holds hints.
     pub hints: Vec<HintTargetStatus>,
     pub repair: RepairStatus,
     pub gc: GcStatus,

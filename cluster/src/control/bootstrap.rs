@@ -16,12 +16,13 @@ use crate::wire::Malformed;
 const TICK: Duration = Duration::from_millis(100);
 /// Interval between repeated log messages while bootstrap waits for the same reason.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// Name of the metadata record that holds this node's [`Promise`] to the proposer of a cluster.
 const META_PROMISE: &str = "forming-promise";
 
 /// A change in the state of the connection to a seed.
 #[derive(Clone, Debug)]
 pub enum SeedEvent {
-    /// The link is open; holds the seed's node ID.
+    /// The link is open, and the seed has this node ID.
     Linked(NodeId),
     /// The link has closed.
     Lost,
@@ -41,7 +42,8 @@ pub(super) struct BootstrapState {
 }
 
 impl Control {
-    /// Starts bootstrap on a node that belongs to no cluster. It either creates a cluster or joins one.
+    /// Starts bootstrap on a node that belongs to no cluster. The node will either create a cluster or join
+    /// one.
     pub(super) fn start_bootstrap(
         &mut self,
         context: &ControlContext,
@@ -63,7 +65,8 @@ impl Control {
         self.apply_bootstrap_effects(core_effects, effects);
     }
 
-    /// Ticks the bootstrap state machine.
+    /// Passes a timer tick to the bootstrap state machine, and logs what bootstrap is waiting for. Returns
+    /// when the next tick is due.
     pub(super) fn run_bootstrap(
         &mut self,
         context: &ControlContext,
@@ -142,8 +145,8 @@ impl Control {
     ) {
         for effect in core_effects {
             effects.push(match effect {
-                // The promise must be persisted before the following messages are sent. This blocks, but
-                // happens only a few times in a node's lifetime.
+                // The promise must be persisted before the following messages are sent. The write blocks the
+                // control plane on disk I/O, but happens only a few times in a node's lifetime.
                 bootstrap::BootstrapEffect::SavePromise(promise) => {
                     let Err(error) = self.store.meta_put(META_PROMISE, &promise.encode()) else { continue };
                     let reason = format!("cannot persist the bootstrap promise: {error}");
@@ -168,7 +171,8 @@ impl Control {
 }
 
 impl BootstrapState {
-    /// Describes why bootstrap is waiting. For one of this node's own seeds, appends the connection error.
+    /// Describes why bootstrap is waiting. If the reason is that one of this node's own seeds is unreachable,
+    /// appends that seed's last connection error.
     fn wait_reason(&self, now: MonoMicros, options: &ControlOptions) -> String {
         let wait_reason = self.core.wait_reason(now);
         let error = match &wait_reason {

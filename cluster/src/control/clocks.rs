@@ -1,5 +1,5 @@
-//! Clock synchronization: polls the peers' clocks and applies the offset that [`ClockAgreement`] computes
-//! from their replies.
+//! Drives clock agreement: asks the peers for readings of their clocks, and sets this node's time to the one
+//! that [`ClockAgreement`] computes from those readings.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,11 +24,11 @@ const CONNECT_WAIT_MAX: Duration = Duration::from_secs(3);
 pub(super) struct Clocks {
     agreement: ClockAgreement,
     drift_ms_max: u64,
-    /// The last reported state of this node's clock, and when it was reported.
+    /// The last logged state of this node's clock, and when it was logged.
     last_logged: (ClockState, MonoMicros),
-    /// Peers whose clocks have been reported as skewed.
+    /// Peers whose clocks have been logged as skewed.
     skewed: BTreeSet<NodeId>,
-    /// Peer skews at the last comparison.
+    /// How far each peer's clock was from this node's clock at the last comparison.
     skews: Vec<Skew>,
 }
 
@@ -60,7 +60,7 @@ impl Clocks {
             self.last_logged = (verdict.state, now);
             events.push(ControlEvent::Clock(verdict));
         }
-        // If this node's own clock is wrong, every peer appears skewed, so none is reported.
+        // If this node's own clock is wrong, every peer appears skewed, so no peer is logged as skewed.
         for &skew in self.skews.iter().filter(|_| verdict.state == ClockState::Agreed) {
             let is_skewed = skew.exceeds(self.drift_ms_max);
             let has_changed =
@@ -72,7 +72,7 @@ impl Clocks {
 }
 
 impl Control {
-    /// Compares clocks, then requests the next readings from peers.
+    /// Compares clocks, then requests the next readings from peers. Returns when the next comparison is due.
     pub(super) fn sync_clocks(
         &mut self,
         context: &mut ControlContext,
@@ -104,8 +104,9 @@ impl Control {
         }
     }
 
-    /// Compares clocks and applies the result, also to `context`, so that later tasks see the corrected time.
-    /// Does nothing before bootstrap.
+    /// Compares this node's clock with its peers' clocks, and corrects this node's time accordingly. Also
+    /// updates `context.now`, so that later tasks in the same step see the corrected time. Does nothing until
+    /// the node belongs to a cluster.
     pub(super) fn compare_clocks(&mut self, context: &mut ControlContext, effects: &mut Vec<ControlEffect>) {
         let Some(topology) = &self.topology else { return };
         let members: Vec<NodeId> = topology.current_members().map(|member| member.id).collect();
@@ -115,8 +116,8 @@ impl Control {
         self.clock.set_offset(verdict.offset_us);
         context.now = self.clock.at(now);
         self.clock.set_majority_hlc(verdict.majority_hlc);
-        // Before the node serves clients, its workers must be able to reach the peers whose clocks it
-        // compared.
+        // Marking the clock as trusted lets the node start to serve clients. Delay that, for a limited time,
+        // until the workers are also connected to the peers whose clocks the control plane has compared.
         let has_waited = now.since(self.started_at) >= CONNECT_WAIT_MAX;
         if agreement.has_cluster_time() && (context.are_workers_linked || has_waited) {
             self.clock.set_trusted(true);
@@ -125,8 +126,9 @@ impl Control {
     }
 }
 
-/// Requests `peer`'s clock. The reply returns to this process on the same link and echoes the send time, so
-/// no state is kept.
+/// Requests a reading of `peer`'s clock. The request carries its send time, which the reply echoes, so this
+/// node need not remember the request. The echoed time is always from this process's monotonic clock, because
+/// the reply returns on the same link.
 fn clock_probe(context: &ControlContext, peer: NodeId) -> ControlEffect {
     send(peer, &Message::Ping { nonce: context.now.mono.0 })
 }

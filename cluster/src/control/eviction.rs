@@ -1,7 +1,9 @@
 //! Drives eviction, which keeps the data within its size limit ([`crate::evict`]).
 //!
-//! A read does not always reach the key's primary, so the other replicas forward their access counts to it as
-//! `{ hash u64, reads u16 }`. Lost messages are tolerated.
+//! A key's primary decides whether to evict the key, so it needs to know how much the key is read. A read
+//! does not always reach the primary, so the other replicas send it their access counts. Each entry of that
+//! message is the key's hash (`u64`), followed by its number of recent reads (`u16`). A lost message is not
+//! resent, because it only makes the choice of keys to evict less accurate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,13 +17,14 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::wire::{Malformed, Reader};
 
-/// Interval between checks of the bytes written and the keys read.
+/// Interval at which this task checks how many bytes the store has written, and sends access counts to the
+/// primaries.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between checks while no limit is set.
+/// Interval between checks while no data size limit is set.
 const CHECK_INTERVAL_IDLE: Duration = Duration::from_secs(1);
 
 impl Control {
-    /// Advances the evictor.
+    /// Advances eviction, and returns when it should next run.
     pub(super) fn evict(&mut self, context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
         let limit = context.settings.data_limit;
         if limit.bytes > 0 && limit.policy.needs_access_tracking() {
@@ -41,6 +44,8 @@ impl Control {
         context.now.mono + if limit.bytes > 0 { CHECK_INTERVAL } else { CHECK_INTERVAL_IDLE }
     }
 
+    /// Handles a page of keys whose sizes the store has measured, and evicts the keys that the evictor
+    /// selects.
     pub(super) fn on_measured(
         &mut self,
         context: &ControlContext,
@@ -69,6 +74,7 @@ impl Control {
 
     pub(super) fn on_access_counts(&self, bytes: &[u8]) -> Result<(), Malformed> {
         let mut reader = Reader::new(bytes);
+        // `end` returns an error as long as unread bytes remain.
         while reader.end().is_err() {
             self.store
                 .access_stats()

@@ -1,4 +1,8 @@
-//! Drives tombstone GC, the retention floor (the oldest data held for other nodes), and member expiry.
+//! Drives tombstone GC and member expiry, and keeps this node's retention floor up to date.
+//!
+//! The *retention floor* is the timestamp of the oldest data that a node holds for other nodes, such as
+//! hints. Tombstones newer than any node's floor must be kept, because delivering that data could otherwise
+//! bring deleted keys back. The *grace period* is the setting `tombstone-grace`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,14 +29,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// `FLOOR_INTERVAL_MIN`.
 const FLOOR_UPDATES_PER_GRACE: u32 = 24;
 const FLOOR_INTERVAL_MIN: Duration = Duration::from_secs(5);
-/// Orphaned rows (rows of slots that this node does not own) that no hint or repair mark refers to are
-/// deleted once they are older than the grace period divided by this.
+/// Orphaned rows are deleted once they are older than the grace period divided by this number. A row is
+/// orphaned if this node is not one of its replicas, has no hint for it, and has not marked its slot for
+/// repair.
 const ORPHAN_AGE_DIVISOR: u32 = 2;
 /// Minimum interval between log messages about a change in the nodes that block tombstone GC.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Control {
-    /// Advances tombstone GC.
+    /// Advances tombstone GC, and returns when it should next run.
     pub(super) fn run_gc(
         &mut self,
         context: &ControlContext,
@@ -115,8 +120,8 @@ impl Control {
     }
 
     /// Recomputes the retention floor. A node that started with an empty disk first has to complete
-    /// anti-entropy for all of its slots with all of their replicas: until then it may lack data, and it
-    /// publishes no floor.
+    /// anti-entropy for all of its slots with all of their replicas: until then it may lack data, and it does
+    /// not gossip a floor to its peers.
     pub(super) fn update_retention_floor(
         &mut self,
         context: &ControlContext,
@@ -140,7 +145,8 @@ impl Control {
         NEVER
     }
 
-    /// Tracks how long members have been down.
+    /// Tracks how long members have been down, and marks a member as expired once the other members agree
+    /// that it has been down for longer than the grace period.
     pub(super) fn track_downtime(
         &mut self,
         context: &ControlContext,
@@ -160,13 +166,14 @@ impl Control {
         now + CHECK_INTERVAL
     }
 
-    /// The retention floor, if known: this node holds no older data for other nodes.
+    /// This node's retention floor, or `None` if it is not known yet.
     pub(super) fn known_retention_floor(&self) -> Option<Hlc> {
         Some(self.retention_floor).filter(|retention_floor| *retention_floor > Hlc::ZERO)
     }
 
-    /// Whether tombstone GC can run: the grace period is shorter than the time since 1970, the cluster
-    /// exists, the clock has settled, and the store has not failed.
+    /// Whether tombstone GC can run: it is enabled, the cluster exists, this node has checked its clock
+    /// against its peers' clocks, and the store has not failed. A grace period that reaches back before the
+    /// Unix epoch disables tombstone GC.
     fn can_run_gc(&self, context: &ControlContext) -> bool {
         let has_grace_elapsed = context.now.wall.0 > millis(context.settings.tombstone_grace);
         has_grace_elapsed
@@ -176,7 +183,8 @@ impl Control {
     }
 
     /// The retention floors of all members, including this node. While any member is expired, a floor counts
-    /// only if its node has the same topology document as this one, and therefore rejects the same members.
+    /// only if its node has the same topology as this node. Only then is it certain that the node knows of
+    /// the expired members, and rejects their old data.
     fn retention_floors(&self) -> BTreeMap<NodeId, Hlc> {
         let required_topology = self.topology.as_ref().filter(|_| !self.expired_members.is_empty());
         let required_topology = required_topology.map(|topology| TopologyFingerprint::of(topology));

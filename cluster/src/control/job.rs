@@ -15,11 +15,12 @@ use crate::ring::Ring;
 use crate::sweep::SweepRequest;
 use crate::tombstone_gc::retention::{self, RowHolder};
 
-/// Metadata record of anti-entropy's verified times: when each slot was last known to be in sync.
+/// Name of the metadata record that holds the *verified times* of anti-entropy: when each slot was last known
+/// to be in sync with its other replicas.
 pub(super) const META_VERIFIED: &str = "verified";
-/// Metadata record of this node's Paxos vote.
+/// Name of the metadata record that holds this node's Paxos vote.
 pub(super) const META_VOTE: &str = "vote";
-/// Metadata record of how long members have been down.
+/// Name of the metadata record that says how long members have been down.
 pub(super) const META_DOWNTIMES: &str = "absences";
 
 /// A storage operation. The shell runs it on a thread that may block, and passes the result of
@@ -28,18 +29,21 @@ pub(super) const META_DOWNTIMES: &str = "absences";
 pub enum StorageJob {
     /// A step of the expiry sweeper.
     Sweep(SweepRequest),
-    /// A step of eviction: measure and sample a page of keys.
+    /// A step of eviction: measure the sizes of a page of keys, and sample candidates for eviction from that
+    /// page.
     Measure(MeasureRequest),
+    /// Read up to `limit` of the hints that this node holds for the node `target`.
     ReadHints {
         target: NodeId,
         /// Resume after this hint; `None` starts at the first.
         after: Option<Hint>,
         limit: usize,
     },
-    /// Delete hints that the target has acknowledged, then the rows that this node held only as a fallback.
+    /// Delete the hints whose records the node `target` has acknowledged. Then delete those rows of the
+    /// hinted keys that this node held only as a fallback.
     DropHints {
         target: NodeId,
-        /// The acknowledged hints.
+        /// The hints whose records have been delivered.
         replayed: Vec<DeliveredHint>,
     },
     /// A step of a pass that deletes expired hints.
@@ -52,20 +56,23 @@ pub enum StorageJob {
     },
     /// A step of anti-entropy.
     Repair {
-        /// Identifies the result.
+        /// Returned with the result, so that the result can be matched to this step.
         work_id: WorkId,
         work: RepairWork,
     },
-    /// Read the slots that are marked for repair.
+    /// Read the *repair marks*: the slots in which another replica may have missed rows, each with the
+    /// timestamp of the newest such row.
     ReadMarks,
     /// Clear these repair marks.
     ClearMarks(Vec<(Slot, Hlc)>),
     /// Delete records that were held for other nodes.
     DeleteRecords(Vec<KeyRecord>),
-    /// Persist the verified times of anti-entropy, together with every row committed earlier.
+    /// Persist the verified times of anti-entropy. This also syncs every row that was committed earlier to
+    /// disk.
     SaveVerified(Vec<u8>),
     /// Persist this node's Paxos vote durably.
     SaveVote(Vec<u8>),
+    /// Raise the GC watermarks of these slots.
     RaiseWatermarks(Vec<(Slot, GcWatermark)>),
     /// A step of tombstone GC.
     Purge {
@@ -74,7 +81,8 @@ pub enum StorageJob {
         /// Maximum number of keys to examine across all slots.
         keys: usize,
     },
-    /// Compute the retention floor ([`retention::compute_floor`]).
+    /// Compute the *retention floor*: the timestamp of the oldest data that this node holds for other nodes
+    /// ([`retention::compute_floor`]).
     ComputeRetentionFloor {
         /// The replicas of each slot.
         ring: Arc<Ring>,
@@ -87,7 +95,7 @@ pub enum StorageJob {
     },
     /// Persist how long members have been down.
     SaveDowntimes(Vec<u8>),
-    /// Recount a batch of keys.
+    /// Scan a batch of keys to update the per-slot key counts that are out of date.
     CountKeys {
         now: UnixMillis,
         /// Maximum number of keys to examine.
@@ -129,7 +137,7 @@ pub enum JobResult {
     Purged(Result<Vec<PurgeStep>, StorageError>),
     /// Result of [`StorageJob::ComputeRetentionFloor`]: the retention floor.
     RetentionFloor(Result<Hlc, StorageError>),
-    /// Result of [`StorageJob::CountKeys`]: whether any key counts were stale.
+    /// Result of [`StorageJob::CountKeys`]: whether more keys remain to be counted.
     Counted(Result<bool, StorageError>),
     /// Result of [`StorageJob::Salvage`]: the slots that may have lost rows.
     Salvaged(Result<SlotSet, StorageError>),
@@ -175,7 +183,8 @@ impl StorageJob {
             }
             StorageJob::Purge { slots, keys } => JobResult::Purged(store.purge_slots(&slots, keys)),
             StorageJob::ComputeRetentionFloor { ring, holder, clock, delete_before } => {
-                // Read intents before hints: an intent that is applied in between may leave a hint.
+                // Read the intents before `compute_floor` reads the hints. Applying an intent removes it and
+                // may create a hint, so in the opposite order both reads could miss that transaction's rows.
                 let retention_floor = |oldest_intent: Hlc| {
                     retention::compute_floor(store, &ring, &holder, clock.min(oldest_intent), delete_before)
                 };

@@ -13,16 +13,17 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a failed salvage is retried.
 const SALVAGE_RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// Keys counted per step: a few milliseconds of work.
+/// Number of keys that one counting step scans. That takes a few milliseconds.
 const STEP_KEYS: usize = 4_096;
-/// Pause after a step, as a multiple of its duration, while there are no writes.
+/// The pause after a counting step while there are no writes, as a multiple of the step's duration.
 const PAUSE_FACTOR: u32 = 1;
-/// The pause factor during writes, while the row cache's key filter is still being built.
+/// The pause factor during writes, while the row cache's key filter is still being built. The key filter is a
+/// Bloom filter that identifies absent keys without a disk read.
 const PAUSE_FACTOR_WARMUP: u32 = 4;
-/// The pause factor during writes once the key filter is complete. It is large because most new counts soon
-/// become stale again.
+/// The pause factor during writes once the key filter is complete. It is large because the writes soon make
+/// most of the recomputed per-slot key counts stale again, so counting faster would waste CPU time.
 const PAUSE_FACTOR_BUSY: u32 = 49;
-/// Delay before the next step if no count was stale, or if the step failed.
+/// Delay before the next step if no keys remain to be counted, or if the step failed.
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
 
 /// State of the maintenance tasks.
@@ -35,14 +36,16 @@ pub(super) struct Maintenance {
 }
 
 impl Control {
-    /// Counts keys. After a start it counts all of them, which also builds the row cache's key filter.
-    /// Later it only refreshes stale counts ([`gyre_storage::Store::recount_step`]).
+    /// Starts a step of counting the keys in each slot. After the node has started, the steps scan all keys,
+    /// which also builds the row cache's key filter. Later steps only recount the slots whose counts are
+    /// stale ([`gyre_storage::Store::recount_step`]).
     pub(super) fn count_keys(context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
         effects.push(ControlEffect::Job(StorageJob::CountKeys { now: context.now.wall, keys: STEP_KEYS }));
         NEVER
     }
 
-    /// Handles a counting step that ran for `elapsed`. `has_more` is `Ok(false)` if no count was stale.
+    /// Handles a counting step that ran for `elapsed`. `has_more` says whether more keys remain to be
+    /// counted.
     pub(super) fn on_keys_counted(
         &mut self,
         context: &ControlContext,
@@ -95,14 +98,15 @@ impl Control {
         }));
     }
 
-    /// Reclaims the space of deleted data on a full disk. RocksDB compacts only when new files arrive, and on
-    /// a full disk none do.
+    /// Reclaims the space of deleted data on a full disk. That needs an explicit compaction: RocksDB starts
+    /// one by itself only after it has written new files, which it cannot do on a full disk.
     pub(super) fn reclaim_space(
         &mut self,
         context: &ControlContext,
         effects: &mut Vec<ControlEffect>,
     ) -> MonoMicros {
-        // Always compact once, to cover deletions made just before the disk filled up.
+        // Compact once when the disk becomes full, because data may have been deleted just before. After
+        // that, compact again only if there have been new commits, which may have deleted more data.
         let commits = Some(self.store.commits());
         if !self.store.is_full() {
             self.maintenance.commits_at_compaction = None;

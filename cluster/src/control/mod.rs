@@ -1,18 +1,18 @@
 //! The control plane of a node: all background tasks, driven by one state machine.
 //!
-//! Each task has its own pure core: bootstrap ([`crate::bootstrap`]), clock synchronization
-//! ([`crate::clock`]), failure detection ([`crate::gossip`]), hinted handoff ([`crate::hints`]), anti-entropy
+//! Each task has its own pure core: bootstrap ([`crate::bootstrap`]), clock agreement ([`crate::clock`]),
+//! failure detection ([`crate::gossip`]), hinted handoff ([`crate::hints`]), anti-entropy
 //! ([`crate::repair`]), the expiry sweeper ([`crate::sweep`]), eviction ([`crate::evict`]), and tombstone GC
 //! with member expiry ([`crate::tombstone_gc`]). This module gives all of them the same view of the
 //! membership, the peers and the time.
 //!
 //! The shell passes one [`ControlInput`] at a time to [`Control::step`] and performs the resulting
-//! [`ControlEffect`]s. An operation that may block on disk I/O is a [`StorageJob`], whose result returns as
-//! an input. [`Control::next_deadline`] says when the next tick is due, and [`Control::status`] reports the
-//! state. The server and the simulation run the same core.
+//! [`ControlEffect`]s. An operation that may block on disk I/O is a [`StorageJob`], whose result the shell
+//! passes back as an input. [`Control::next_deadline`] says when the next tick is due, and
+//! [`Control::status`] reports the state. The server and the simulation both run this same state machine.
 //!
-//! To add a task, write its core in a new module, add a [`Task`], and add a function here that advances the
-//! core and returns its next deadline.
+//! To add a task, write its core in a new module, add a variant to [`Task`], and add a method to [`Control`]
+//! that advances the core and returns its next deadline.
 
 mod api;
 mod bootstrap;
@@ -68,50 +68,55 @@ use crate::wire::Malformed;
 
 /// The deadline of a task that runs only in response to an event.
 const NEVER: MonoMicros = MonoMicros(u64::MAX);
-/// Polling interval of tasks that wait for the clock to settle.
+/// Polling interval of tasks that must wait until this node has checked its clock against its peers' clocks.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The control plane of one node. See the [module](self).
 pub struct Control {
     options: ControlOptions,
     started_at: MonoMicros,
-    /// Only the store's in-memory state is accessed here.
+    /// After startup, disk I/O on the store goes through a [`StorageJob`], except for a few rare, small
+    /// metadata operations. Otherwise only the store's in-memory state is accessed directly.
     store: Arc<Store>,
     clock: Arc<HybridClock>,
     timers: Timers,
+    /// State of the comparison of this node's clock with its peers' clocks.
     clocks: Clocks,
     /// `Some` until the node belongs to a cluster.
     bootstrap: Option<BootstrapState>,
-    /// The topology document; `None` before bootstrap.
+    /// `None` until the node belongs to a cluster.
     topology: Option<Box<Topology>>,
-    /// The current and future replicas of each slot. Empty before bootstrap.
+    /// The current and future replicas of each slot. Empty until the node belongs to a cluster.
     ring: Arc<Ring>,
-    /// Expired members.
+    /// The members that the topology marks as expired.
     expired_members: BTreeSet<NodeId>,
-    /// `None` before bootstrap.
+    /// `None` until the node belongs to a cluster.
     gossip: Option<Gossip>,
-    /// The gossip state of the other members after the last round.
+    /// The state of the other members after the last gossip round.
     peer_views: Vec<PeerView>,
     peers: BTreeMap<NodeId, Peer>,
-    /// The store state and the shutdown flag, as last announced to peers.
+    /// The health of the store, and whether this node is shutting down, as last announced to peers.
     announced: (StoreHealth, bool),
     hints: HintedHandoff,
-    /// The targets for which this node holds hints, as last announced to peers.
+    /// The nodes for which this node holds hints, as last announced to peers.
     hint_targets: HintTargetSet,
     repair: Repair,
-    /// Anti-entropy results that are delayed to leave CPU time for clients, with their release times.
+    /// Results of anti-entropy jobs whose handling is delayed to leave CPU time for clients, each with the
+    /// time at which it will be handled.
     throttled_results: Vec<(MonoMicros, JobResult)>,
     sweeper: Sweeper,
     evictor: Evictor,
-    /// `None` until the cluster exists and the clock has settled.
+    /// `None` until the cluster exists and this node has checked its clock against its peers' clocks.
     gc: Option<TombstoneGc>,
     /// When the nodes that block tombstone GC were last logged, and which they were.
     gc_blockers_logged: (MonoMicros, Vec<NodeId>),
-    /// The retention floor: this node holds no older data for other nodes. Zero while unknown.
+    /// The *retention floor*: the timestamp of the oldest data, such as hints, that this node holds for other
+    /// nodes. Zero while unknown.
     retention_floor: Hlc,
     downtimes: DowntimeTracker,
     transition: Transition,
-    /// This node's Paxos state, and the voter identity that it belongs to.
+    /// The identity under which this node votes on ring transitions (its node ID and disk ID), and the Paxos
+    /// state of that identity.
     paxos: Option<(Voter, Paxos)>,
     /// Further Paxos failures are not logged until this time.
     paxos_log_muted_until: MonoMicros,
@@ -138,7 +143,9 @@ impl Control {
             ok_or_log(verified, "read the anti-entropy state, so all slots are compared again", effects);
         let downtimes = load_meta(&store, META_DOWNTIMES, |bytes| DowntimeTracker::new(node, bytes, now));
         let downtimes = ok_or_log(downtimes, "read member downtimes, so they restart from zero", effects);
-        // Rows held as a fallback are deleted only after no coordinator can request another hint for them.
+        // The coordinator of a write may ask a fallback for a further hint when another replica times out.
+        // Rows held as a fallback must not have been replayed and deleted by then, so their replay waits for
+        // twice the request timeout.
         let hints =
             ReplayConfig { settle_delay: options.request_timeout * 2, ..ReplayConfig::new(node, actor) };
         let ring = Arc::new(Ring::empty());
@@ -189,7 +196,8 @@ impl Control {
 
     /// Handles one input, then runs all tasks that are due.
     pub fn step(&mut self, context: &ControlContext, input: ControlInput, effects: &mut Vec<ControlEffect>) {
-        // A clock comparison during this step may change the current time.
+        // Work on a copy of the context, because a clock comparison during this step may correct
+        // `context.now`.
         let context = &mut context.to_owned();
         let now = context.now.mono;
         match input {
@@ -276,7 +284,8 @@ impl Control {
         &self.transition
     }
 
-    /// The persisted verified times: when each slot was last known to be in sync with each other replica.
+    /// The persisted results of anti-entropy: when each slot was last known to be in sync with each other
+    /// replica.
     pub fn verified(&self) -> &VerifiedTimes {
         self.repair.verified()
     }
@@ -299,7 +308,7 @@ impl Control {
         self.bootstrap = None;
         self.enter_epoch(effects);
         self.timers.schedule_soon(Task::RingTransition, context.now.mono);
-        // The set of nodes that vote on the time has changed.
+        // The members may have changed, and with them the set of clocks that determine the agreed time.
         self.compare_clocks(context, effects);
         self.update_gossip_members(context);
         let members = self.ring.members().to_vec();
@@ -392,7 +401,7 @@ impl Control {
         let now = context.now.mono;
         self.sweeper.set_interval(context.settings.sweep_interval);
         if !self.clock.is_trusted() {
-            // Expiry depends on the time, so wait for the clock to settle.
+            // Expiry depends on the time, so wait until the clock has been checked against the peers' clocks.
             return now + CLOCK_POLL_INTERVAL;
         }
         let sweep = self.sweeper.step(context.now);

@@ -19,6 +19,7 @@ pub(super) struct Peer {
     is_linked: bool,
     /// Whether the failure detector considers the peer down.
     pub(super) is_down: bool,
+    /// Whether the peer's disk is full.
     is_full: bool,
 }
 
@@ -44,7 +45,7 @@ impl Control {
         self.peers.iter().filter(|(_, peer)| peer.is_linked).map(|(&id, _)| id).collect()
     }
 
-    /// The gossip state of `peer` after the last round.
+    /// The state of `peer` after the last gossip round.
     pub(super) fn peer_view(&self, peer: NodeId) -> Option<&PeerView> {
         let index = self.peer_views.binary_search_by_key(&peer, |view| view.id).ok()?;
         self.peer_views.get(index)
@@ -60,9 +61,10 @@ impl Control {
     ) {
         self.peers.entry(peer).or_default().is_linked = is_linked;
         if is_linked {
-            // The peer may still have this node marked down from its shutdown. Correct that without waiting
-            // for a gossip round, because a rolling restart proceeds to the next node as soon as this one is
-            // connected.
+            // If this node has just restarted, the peer may still consider it down, because it announced its
+            // shutdown. Send the peer this node's state now instead of in a later gossip round. A rolling
+            // restart stops the next node as soon as this node is connected, and the peer would then consider
+            // both nodes down.
             let state = self.gossip.iter().map(|gossip| gossip.push_state(peer)).collect();
             self.apply_gossip_effects(context, state, effects);
         }
@@ -82,7 +84,8 @@ impl Control {
         } else {
             self.hints.peer_down(context.now.mono, peer);
         }
-        // While its own disk is full, this node could not store the rows that it lacks.
+        // Suspend anti-entropy while this node's own disk is full, because the node could not store the rows
+        // that it would receive.
         let can_repair = is_available && !self.store.is_full();
         self.with_repair(context, effects, |repair, now, _, core_effects| {
             if can_repair { repair.peer_up(peer) } else { repair.peer_down(now, peer, core_effects) }
@@ -112,7 +115,7 @@ impl Control {
         self.apply_gossip_effects(context, core_effects, effects);
     }
 
-    /// Starts gossip, or updates its member list, from the topology document.
+    /// Starts gossip, or updates its member list, from the topology.
     pub(super) fn update_gossip_members(&mut self, context: &ControlContext) {
         let now = context.now.mono;
         let (Some(node_state), Some(topology)) = (self.node_state(context), &self.topology) else { return };
@@ -139,7 +142,7 @@ impl Control {
         effects: &mut Vec<ControlEffect>,
     ) -> MonoMicros {
         let now = context.now.mono;
-        // There are no members to gossip with before bootstrap.
+        // There are no members to gossip with until the node belongs to a cluster.
         let (Some(node_state), Some(gossip)) = (self.node_state(context), &mut self.gossip) else {
             return NEVER;
         };
@@ -215,8 +218,8 @@ impl Control {
         self.on_peer_changed(context, peer, effects);
     }
 
-    /// This node's own gossip state; `None` if it is not a member. The load is the number of connected
-    /// clients.
+    /// This node's own gossip state; `None` if this node is not a member. The field `load` is the number of
+    /// connected clients.
     fn node_state(&self, context: &ControlContext) -> Option<NodeState> {
         let member = self.topology.as_ref()?.members.get(&self.options.node)?.clone();
         let oldest_hint = self.store.hint_stats().iter().map(|stats| stats.oldest.millis()).min();

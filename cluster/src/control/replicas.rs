@@ -16,16 +16,19 @@ use crate::repair::{self, Repair};
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
-/// If an anti-entropy step takes at least `THROTTLE_THRESHOLD`, its result is delayed by this multiple of its
-/// duration, so that large sessions leave CPU time for clients. Rehashing the keys written since the last
-/// session is the only step that can be slow, and [`Repair`] cannot rate-limit it.
+/// If an anti-entropy step takes at least `THROTTLE_THRESHOLD`, its result is held back for this multiple of
+/// the step's duration. That delays the next step, so that large sessions leave CPU time for clients. The
+/// only step that can be slow is the one that updates the Merkle digests of the keys written since the last
+/// session, and the rate limit in [`Repair`] does not cover that work.
 const THROTTLE_FACTOR: u32 = 4;
 const THROTTLE_THRESHOLD: Duration = Duration::from_millis(2);
-/// Hints block tombstone GC, so the hint window is capped at the grace period divided by this.
+/// The hint window (how long hints are kept for a node that is down) is capped at `tombstone-grace` divided
+/// by this number, because tombstone GC cannot remove tombstones that are newer than an undelivered hint.
 const HINT_WINDOW_DIVISOR: u32 = 2;
 
 impl Control {
-    /// Advances hint replay.
+    /// Advances hint replay: the delivery of missed writes to the nodes for which this node holds hints.
+    /// Returns when it should next run.
     pub(super) fn replay_hints(
         &mut self,
         context: &ControlContext,
@@ -63,8 +66,9 @@ impl Control {
         context.now.mono + self.hints.next_step_delay()
     }
 
-    /// Notifies the coordinators and peers immediately when the set of hint targets changes, because reads
-    /// depend on it.
+    /// Notifies the coordinators and peers immediately when the set of nodes for which this node holds hints
+    /// changes. Coordinators need that set for reads, because it tells them which replicas may have missed
+    /// writes that this node has.
     fn announce_hint_targets(
         &mut self,
         context: &ControlContext,
@@ -104,7 +108,7 @@ impl Control {
         self.timers.schedule_soon(Task::Hints, now);
     }
 
-    /// Advances anti-entropy.
+    /// Advances anti-entropy, and returns when it should next run.
     pub(super) fn run_repair(
         &mut self,
         context: &ControlContext,
@@ -121,8 +125,8 @@ impl Control {
         context.now.mono + self.repair.next_step_delay()
     }
 
-    /// Handles an operator's repair request: for `slots` on all of their replicas or, if `None`, for all of
-    /// this node's slots.
+    /// Handles an operator's request to run anti-entropy. If `slots` is given, every replica of those slots
+    /// runs it for them. Otherwise this node runs it for all of its own slots.
     pub(super) fn request_repair(
         &mut self,
         context: &ControlContext,
@@ -184,7 +188,8 @@ impl Control {
         self.timers.schedule_soon(Task::Repair, now);
     }
 
-    /// Processes the delayed results that are now due.
+    /// Handles the anti-entropy results that were held back (see `THROTTLE_FACTOR`) and are now due. Returns
+    /// when the next one is due.
     pub(super) fn release_throttled(
         &mut self,
         context: &ControlContext,
@@ -201,8 +206,8 @@ impl Control {
         self.throttled_results.iter().map(|(until, _)| *until).min().unwrap_or(NEVER)
     }
 
-    /// Calls the anti-entropy core with the monotonic time and the hybrid logical clock, and translates its
-    /// effects.
+    /// Runs `call` on the anti-entropy core, passing the monotonic time and the hybrid logical clock. Then
+    /// translates the effects of the core into [`ControlEffect`]s.
     pub(super) fn with_repair<R>(
         &mut self,
         context: &ControlContext,

@@ -1,5 +1,6 @@
-//! Ring transitions: drives [`Transition`](crate::transition::Transition), and has the owners agree on each
-//! step by [Paxos](crate::paxos).
+//! Ring transitions: drives [`Transition`](crate::transition::Transition), and runs [Paxos](crate::paxos), by
+//! which the owners agree on each step. The value that they agree on is a [`Plan`]: the layout of the ring,
+//! and the transition in progress, if there is one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +26,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Control {
-    /// Advances the ring transition.
+    /// Advances the ring transition, and returns the time at which to run again.
     pub(super) fn run_transition(
         &mut self,
         context: &ControlContext,
@@ -57,7 +58,8 @@ impl Control {
                 transition::TransitionEffect::Propose(plan) => {
                     self.with_paxos(context, effects, |paxos, _, core_effects| {
                         if paxos.status().is_none() {
-                            // A plan that is too long to propose would not fit in a message either.
+                            // The error is ignored: it means that the plan is too long to fit in a message,
+                            // so it could not be sent to the other owners anyway.
                             let _ = paxos.propose(clock, now + PROPOSAL_TIMEOUT, plan.encode(), core_effects);
                         }
                     });
@@ -68,7 +70,8 @@ impl Control {
         now + CHECK_INTERVAL
     }
 
-    /// Records that every coordinator now rejects requests from epochs before `epoch`.
+    /// Records that every worker of this node now rejects requests that were routed by the ring of an epoch
+    /// before `epoch`.
     pub(super) fn on_fenced(&mut self, context: &ControlContext, epoch: u64) {
         self.transition.on_fenced(epoch, self.clock.mark(context.now.wall));
         self.timers.schedule_soon(Task::RingTransition, context.now.mono);
@@ -118,6 +121,8 @@ impl Control {
         self.with_paxos(context, effects, |paxos, _, core_effects| paxos.on_saved(is_durable, core_effects));
     }
 
+    /// Runs `call` on this node's Paxos state machine, and converts the resulting effects to those of the
+    /// control plane. Does nothing if this node takes no part in Paxos.
     fn with_paxos(
         &mut self,
         context: &ControlContext,
@@ -174,7 +179,8 @@ impl Control {
     }
 }
 
-/// Validates a proposed plan against this node's view. The error is the reason for rejecting it.
+/// Validates a proposed plan against this node's `topology` and its view of the other members. The error is
+/// the reason for rejecting the plan.
 fn validate_plan(
     value: &[u8],
     topology: &Topology,

@@ -17,7 +17,8 @@ struct Node {
     id: NodeId,
     core: Control,
     store: Arc<Store>,
-    /// The effects emitted so far, in order, except messages and jobs, which are executed.
+    /// The effects emitted so far, in order. Messages and jobs are not recorded here, because
+    /// `World::deliver` executes them.
     emitted: Vec<ControlEffect>,
 }
 
@@ -27,6 +28,7 @@ struct World {
     settings: ControlSettings,
     /// How long each job takes.
     job_duration: Duration,
+    /// How many inputs `World::deliver` has passed to the two control planes.
     steps: u64,
 }
 
@@ -184,7 +186,7 @@ fn slow_anti_entropy_steps_are_throttled() {
         world.now_ms
     };
     let (fast, slow) = (converged_after(Duration::ZERO), converged_after(Duration::from_secs(1)));
-    assert!(slow > fast + 4_000, "{fast} {slow}");
+    assert!(slow > fast + 4_000, "converged after {fast} ms with fast jobs, {slow} ms with slow ones");
 }
 
 #[test]

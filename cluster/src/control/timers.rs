@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use crate::time::MonoMicros;
 
-/// Results that arrive within this window are processed as one batch.
+/// The delay of [`Timers::schedule_soon`]. A task processes all inputs that arrive within this time in one
+/// run.
 const BATCH_WINDOW: Duration = Duration::from_millis(2);
-/// Minimum delay between two runs of a task. Without it, a task that is always due would never let time
-/// advance.
+/// Minimum delay between two runs of a task. Without it, a task that is always due would run in an endless
+/// loop, because the current time does not change during one step of the control plane.
 const RESCHEDULE_DELAY_MIN: Duration = Duration::from_millis(1);
 
 /// A background task of the control plane.
@@ -16,12 +17,13 @@ const RESCHEDULE_DELAY_MIN: Duration = Duration::from_millis(1);
 pub(super) enum Task {
     /// Cluster bootstrap.
     Bootstrap,
-    /// Clock comparison. Runs ahead of the tasks below, which depend on the time.
+    /// Compares this node's clock with its peers' clocks. Tasks that are due run in the order of this enum,
+    /// so this one runs before the tasks below, which rely on the clock.
     Clocks,
     Gossip,
     Hints,
     Repair,
-    /// Releases anti-entropy results that were delayed for throttling.
+    /// Passes on the results of anti-entropy's storage jobs that were held back to slow anti-entropy down.
     ThrottledRepair,
     Sweep,
     Evict,

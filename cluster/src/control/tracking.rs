@@ -1,11 +1,13 @@
 //! Invalidation for client-side caching: finds the keys that have changed ([`crate::tracking`]).
 //!
 //! While any client tracks keys, this node polls its own store and every other member for the keys changed
-//! since the last poll. A write acknowledged at QUORUM is stored on members that reply, so at least one of
-//! them reports it, whether the row arrived by a write, a repair or a hint. A member that is considered up
-//! but does not reply in time may have unreported changes. In that case all cache entries are invalidated,
-//! and clients may cache nothing until the member replies or is considered down. No entry is therefore staler
-//! than [`ControlSettings::staleness`](super::ControlSettings::staleness), even if messages are lost.
+//! since the last poll. A write acknowledged at QUORUM is stored on a majority of its key's replicas, so at
+//! least one of the members that answer the poll reports it. Members report every new row, whether it arrived
+//! by a write, a repair or a hint. A member that is considered up but does not reply in time may have
+//! unreported changes. In that case all cache entries are invalidated, and clients may cache nothing until
+//! the member replies or is considered down. Therefore no cache entry stays outdated for longer than the
+//! *staleness bound* ([`tracking_staleness`](super::ControlSettings::tracking_staleness)), even if messages
+//! are lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +21,7 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::tracking::WriteNotifications;
 
-/// Number of polls per staleness bound.
+/// The poll interval is the staleness bound divided by this number.
 const POLLS_PER_STALENESS_BOUND: u32 = 20;
 
 /// State of the polling for changed keys. See the [module](self).
@@ -29,7 +31,7 @@ pub(super) struct Tracking {
     /// Sequence number of the first local change that has not been reported.
     next_local_change: u64,
     members: BTreeMap<NodeId, PollState>,
-    /// Whether clients may cache, as last reported.
+    /// Whether clients may cache, according to the last [`ControlEffect::Invalidate`] that was emitted.
     may_cache: bool,
 }
 
@@ -40,7 +42,10 @@ struct PollState {
     sent_at: Option<MonoMicros>,
     /// When the last answered poll was sent. All changes up to that time are known.
     complete_as_of: Option<MonoMicros>,
+    /// Identifies the member's process that answered the last poll. The value changes when the member
+    /// restarts.
     process: u64,
+    /// Sequence number of the first change that this process has not reported yet.
     next_change: u64,
 }
 
@@ -60,7 +65,7 @@ impl Control {
         }
     }
 
-    /// Polls the local store and the other members for changed keys.
+    /// Polls the local store and the other members for changed keys. Returns the time of the next poll.
     pub(super) fn poll_changes(
         &mut self,
         context: &ControlContext,
@@ -89,7 +94,7 @@ impl Control {
         let previous = std::mem::take(&mut self.tracking.members);
         for id in members.into_iter().filter(is_polled) {
             let mut member = previous.get(&id).copied().unwrap_or_default();
-            // Retry, since the reply may have been lost.
+            // Send a poll if none is outstanding, or if the reply is so late that it may have been lost.
             if member.sent_at.is_none_or(|at| now.since(at) >= timeout / 4) {
                 member.sent_at = Some(now);
                 let request = Message::ChangesRequest {
@@ -108,7 +113,9 @@ impl Control {
         now + poll_interval
     }
 
-    /// Replies to a member's poll with the local changes.
+    /// Replies to a member's poll with the local changes from sequence number `since` on. Sequence numbers
+    /// are valid only within one process, so if `process` is not the current one, the reply says that any key
+    /// may have changed.
     pub(super) fn on_changes_request(
         &self,
         from: NodeId,
@@ -142,6 +149,8 @@ impl Control {
         );
     }
 
+    /// Reports the changed keys, and whether clients may cache. If `changes` is `None`, or if clients have
+    /// just lost the permission to cache, all cache entries are invalidated.
     fn emit_invalidation(
         &mut self,
         now: MonoMicros,

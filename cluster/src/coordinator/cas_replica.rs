@@ -2,8 +2,8 @@
 //! *accepts* the primary's row if its own record of the key has the digest that the primary expects.
 //!
 //! The key stays locked from the comparison until the row is committed. If the primary needs more than one
-//! acceptor, the CAS has two phases: this replica *prepares* the row, and stores it when the primary sends
-//! the decision to commit.
+//! other replica to accept the row, the CAS has two phases: this replica *prepares* the row (keeps it in
+//! memory, with the key locked), and stores it when the primary sends the decision to commit.
 
 use bytes::Bytes;
 use gyre_storage::{Body, Cell, Hlc, Record, Row, StringEncoding, UnixMillis, Version};
@@ -18,9 +18,9 @@ use crate::message::{CasMode, Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::time::Now;
 
-/// The round that reads the local record.
+/// The tag in the request ID of the local read (see [`OpId::request`]).
 const READING: u8 = 1;
-/// The round that stores the row.
+/// The tag in the request ID of the local write.
 const STORING: u8 = 2;
 
 impl Coordinator {
@@ -53,7 +53,7 @@ impl Coordinator {
             LockResult::Rejected => Comparison::Conflict,
         };
         match comparison {
-            // Fast path: the common case needs no operation state.
+            // Fast path: in the common case the row is stored at once, without creating a `CasReplicaOp`.
             Comparison::Match if !is_two_phase => {
                 return shell.apply(Ticket::CasAccepted { link, request, key_hash }, row);
             }
@@ -129,7 +129,7 @@ impl Coordinator {
     }
 }
 
-/// The result of comparing the locked key with a CAS request.
+/// The result of checking the preconditions of a CAS request against the key's local state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Comparison {
     /// The record has the expected digest.
@@ -146,13 +146,15 @@ enum Comparison {
 /// The preconditions of a CAS request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CasCondition {
+    /// The version of the proposed row.
     version: Version,
     /// When the RMW was requested.
     requested_at: Hlc,
     /// The expected digest: that of the record from which the primary computed the row.
     expected_digest: u64,
     quorum_mode: QuorumMode,
-    /// Whether the row is newer than every in-doubt RMW of the key. If not, the CAS fails and the primary
+    /// Whether the row is newer than every [in-doubt](Shell::mark_in_doubt) RMW of the key, that is, every
+    /// RMW that this node has abandoned without knowing its outcome. If not, the CAS fails and the primary
     /// retries with a later version.
     is_newer_than_in_doubt: bool,
 }
@@ -171,7 +173,8 @@ impl CasCondition {
     fn check(&mut self, cx: &mut Context<'_>, link: LinkId) -> Comparison {
         let (key_hash, requested_at) = (cx.key.hash64(), self.requested_at);
         if cx.shell.is_fenced_by_failover(key_hash, requested_at) {
-            // The sender has missed the primary failover, and would retry unless notified.
+            // Another replica has taken over this RMW as primary, but the sender does not know that. Tell the
+            // sender, which would otherwise keep retrying.
             cx.shell.respond(link, &Message::Failover { key_hash, requested_at });
             return Comparison::Conflict;
         }
@@ -202,7 +205,7 @@ pub(super) fn reply_after_write(request: RequestId, content: &Content) -> Messag
     }
 }
 
-/// The reply if there is nothing to store.
+/// The reply when the comparison has shown that the row must not be stored, or is stored already.
 fn reply_without_write(request: RequestId, comparison: Comparison) -> Message<'static> {
     match comparison {
         Comparison::AlreadyStored => Message::Applied { request },
@@ -274,7 +277,7 @@ impl CasReplicaOp {
         Action::Wait
     }
 
-    /// Abandons the CAS because the primary appears to have abandoned it.
+    /// Abandons the CAS, because it has timed out or the primary has become unreachable.
     fn abandon(&self, cx: &mut Context<'_>) -> Action {
         match self.phase {
             // The primary may still be waiting for a reply.

@@ -31,39 +31,46 @@ pub struct CoordinatorConfig {
     pub node: NodeId,
     /// The index of the worker that owns this coordinator.
     pub worker: u16,
-    /// Identifies this process. It differs after every start, so that a receipt of an earlier process matches
-    /// no ledger entry. Defaults to the actor ID, which suffices if every start gets a new one.
+    /// Identifies this process. It must differ after every start, so that a write [receipt](crate::receipt)
+    /// from an earlier process is not mistaken for one from this process. Defaults to the actor ID, which
+    /// suffices if every start gets a new actor ID.
     pub process: u64,
-    /// The actor of this node's counter and sibling cells. It must change after every start that may have
-    /// lost rows (an unclean stop without `appendfsync always`, a lost disk): otherwise a newer row of the
-    /// actor, computed from less data, replaces an older one and loses increments or siblings. Must not be 0,
-    /// which is [`gyre_storage::siblings::PLAIN`].
+    /// The actor ID under which this node writes its counter and sibling cells. It must change whenever the
+    /// node restarts and may have lost rows (after an unclean stop without `appendfsync always`, or after the
+    /// loss of a disk). Otherwise a newer row of the actor, computed from less data, replaces an older one
+    /// and loses increments or siblings. Must not be 0, which is reserved
+    /// ([`gyre_storage::siblings::PLAIN`]).
     pub actor: Actor,
-    /// The writer ID under which this node pushes list elements, shared by all its workers. It changes after
-    /// every start, and after every RMW that may be stored on other replicas but not locally, because a [trim
-    /// watermark](gyre_storage::Elements::list_watermark_after_pop) asserts that all elements with this ID
-    /// have been seen.
+    /// The *writer ID*, shared by all workers of the node. It identifies this node as the author of the list
+    /// elements that it pushes, and of the increments that it commits by compare-and-set or in a transaction.
+    ///
+    /// It changes after every start, and after every read-modify-write (RMW) whose row may be stored on other
+    /// replicas but not locally. A [trim watermark](gyre_storage::Elements::list_watermark_after_pop) removes
+    /// all elements with one writer ID up to a position, so under the old ID it could remove an element that
+    /// this node's store does not have.
     pub writer_id: Arc<AtomicU64>,
-    /// How often the set of live peers has changed, shared by all workers of the node.
+    /// The number of times that the set of live peers has changed. Shared by all workers of the node.
     pub liveness_changes: Arc<AtomicU64>,
     /// The node's unfinished transactions, shared by all its workers.
     pub transactions: Arc<TransactionTable>,
-    /// The timeout of a read, a write, a read-modify-write (RMW), and the clock-reading phase of FLUSHDB.
+    /// The timeout of a read, a write, an RMW, and the first phase of `FLUSHDB`, which reads the members'
+    /// clocks.
     pub timeout: Duration,
     /// How long a link may make no progress while traffic is expected on it. After three eighths of this
     /// time, new operations skip the peer if another peer is responsive.
     pub stall_timeout: Duration,
-    /// The timeout for each page of a scan, and for each node to store the flush version of a FLUSHDB.
+    /// The timeout for each page of a scan, and for each node to store the flush version of a `FLUSHDB`.
     pub scan_timeout: Duration,
     /// The maximum number of unfinished operations; further ones are rejected. At most 8,388,608.
     pub operations_max: usize,
     /// The maximum number of writes in background completion. Such a write has been answered, but still
-    /// collects acknowledgments, to count them for WAIT and to store hints for unresponsive replicas. A
+    /// collects acknowledgments, to count them for `WAIT` and to store hints for unresponsive replicas. A
     /// write above this limit does not wait: it immediately stores a hint for every replica that has not
     /// replied.
     pub background_writes_max: usize,
-    /// Records larger than this are compared by digest for a while before they are fetched. Strings whose
-    /// values are omitted do not count.
+    /// The size in bytes above which a record counts as large. For example, if the digests of a large record
+    /// differ, a read compares them a few more times before it fetches the record from other replicas. A
+    /// string value that was omitted from a read ([`ReadMode::Versions`]) does not count toward the size.
     pub large_bytes: usize,
 }
 
@@ -94,28 +101,29 @@ pub(crate) struct Environment {
     pub(crate) config: CoordinatorConfig,
     pub(crate) clock: Arc<HybridClock>,
     pub(crate) ring: Arc<Ring>,
-    /// The epoch since which requests have been routed by `ring`.
+    /// The epoch in which `ring` took effect for routing requests.
     pub(crate) epoch: u64,
-    /// Peer requests routed by an earlier epoch than this are rejected.
+    /// A peer's request is rejected if it was routed by the ring of an epoch before this one.
     pub(crate) fence_epoch: u64,
-    /// The previous ring. Peers may route requests by it until its epoch is fenced.
+    /// The previous ring. Peers may route requests by it until `fence_epoch` reaches `epoch`.
     pub(crate) former_ring: Option<Arc<Ring>>,
-    /// The state of the local store. A failed store counts toward no quorum, and fallbacks replace it.
+    /// The state of the local store. If the store has failed, this node counts toward no quorum, and
+    /// fallbacks replace it.
     pub(crate) store_health: StoreHealth,
     pub(crate) peers: Peers,
     pub(crate) latency: LatencyEstimator,
     pub(crate) timers: Timers,
     pub(crate) statistics: Statistics,
     pub(crate) transaction_state: WorkerTransactionState,
-    /// The last RMW that waits for each key's lock, by key hash. Later RMWs may [join](super::rmw) its
-    /// group.
+    /// For each key hash, the RMW that most recently began to wait for the key's lock. Later RMWs of the key
+    /// may join it in a group commit.
     pub(crate) open_groups: HashTable<(u64, OpId)>,
     /// The undelivered outcomes of RMWs whose group commit has finished.
     pub(crate) group_outcomes: Vec<(OpId, Outcome)>,
 }
 
-/// The minimum delay of a hedged read, which allows for the time that a reply waits for the next event-loop
-/// iteration.
+/// The minimum delay before a slow read is *hedged*, that is, sent to one more replica. Even a prompt reply
+/// may wait for the next event-loop iteration, and that alone should not trigger a hedged read.
 const HEDGE_DELAY_US_MIN: u64 = 2_000;
 /// The maximum delay of a hedged read: a node that takes this long is stuck.
 const HEDGE_DELAY_US_MAX: u64 = 500_000;
@@ -152,8 +160,9 @@ impl Environment {
         replicas.unavailable(quorum)
     }
 
-    /// The writer ID for collections in `slot`: this node's ID combined with its primary rank, which is its
-    /// position in the ring walk from the slot.
+    /// The [writer ID](CoordinatorConfig::writer_id) to use for the keys in `slot`. It includes this node's
+    /// position among the slot's replicas, followed by its fallbacks, so two nodes that both act as primary
+    /// use different IDs.
     pub(crate) fn writer_id(&self, slot: Slot) -> u64 {
         let (local, replicas) = (self.config.node, self.ring.replicas(slot));
         let fallback_rank =
@@ -167,8 +176,8 @@ impl Environment {
     /// number that differs in every outage.
     ///
     /// Without that majority, a record comes from fallbacks or from a minority, and may lack earlier writes
-    /// of this node. Under the same writer ID, an increment would overwrite their sum, and a trim watermark
-    /// would remove their elements.
+    /// of this node. Under the same writer ID, an increment would overwrite this node's earlier increments,
+    /// and a trim watermark would remove the list elements that it pushed earlier.
     fn outage_salt(&self, slot: Slot) -> u64 {
         if self.peers.are_all_writable || self.replicas_of(slot).has_live_majority() {
             return 0;
@@ -179,25 +188,26 @@ impl Environment {
     /// Switches to a new writer ID, because an element that this node pushed may be stored on other replicas
     /// but not locally.
     pub(crate) fn rotate_writer_id(&self) {
-        // The step is odd, so the sequence has full period, and large, so it does not run into another node's
-        // IDs.
+        // The step is odd, so no ID repeats until all 2^64 have been used. It is also large, so this node is
+        // unlikely to reach an ID that another node uses.
         self.config.writer_id.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
     }
 
-    /// A version later than all that this node has assigned or seen.
+    /// A version later than every version that this node has assigned or seen.
     pub(crate) fn stamp(&self, now: Now) -> Version {
         Version { hlc: self.clock.stamp_at(now), node: self.config.node.0 }
     }
 
     /// The request timestamp of an operation that starts now. It precedes every version that the operation
-    /// assigns. Until the clock has been checked against the peers, the result is a time far in the past.
+    /// assigns. Until the clock has been checked against the peers' clocks, the result is a time far in the
+    /// past.
     pub(crate) fn request_timestamp(&self, now: Now) -> Hlc {
         if self.clock.is_trusted() { self.stamp(now).hlc } else { self.clock.now() }
     }
 
-    /// A version that stays newer than those that other nodes assign for about `margin`, the time that its
-    /// row needs to reach them. A clock that is already too far ahead of the wall clock is not advanced
-    /// further.
+    /// A version that is ahead of the clock by about `margin`, the time that its row needs to reach other
+    /// nodes. It is therefore newer than the versions that those nodes assign in the meantime. If that would
+    /// put this node's HLC too far ahead of the wall clock, the result is an ordinary version.
     pub(crate) fn stamp_ahead(&self, now: Now, margin: Duration) -> Version {
         let margin_ms = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX).saturating_add(1);
         if self.clock.ahead_ms(now.wall).saturating_add(margin_ms) <= self.clock.drift_ms_max() / 4 {
@@ -239,8 +249,8 @@ impl<'a> Context<'a> {
         node == self.env.config.node
     }
 
-    /// Reads the key from the local store, for a read at `level`. Returns `None` if the record will arrive
-    /// later as a response.
+    /// Reads the key from the local store, as part of a read at `level`. Returns `None` if the record is not
+    /// available yet. It then arrives later, as a response that is tagged with `round`.
     pub(crate) fn read_local(
         &mut self,
         round: u8,
@@ -265,8 +275,8 @@ impl<'a> Context<'a> {
         self.env.timers.polls.push_back((self.now.mono, self.op));
     }
 
-    /// Schedules a call of [`on_slow`](super::operation::Operation::on_slow) after the 99th percentile of
-    /// reply latency.
+    /// Schedules a call of [`on_slow`](super::operation::Operation::on_slow), with a delay equal to the 99th
+    /// percentile of recent reply latencies.
     pub(crate) fn schedule_hedge(&mut self) {
         let micros = self.env.latency.p99().unwrap_or(HEDGE_DELAY_US_DEFAULT);
         let delay = Duration::from_micros(micros.clamp(HEDGE_DELAY_US_MIN, HEDGE_DELAY_US_MAX));

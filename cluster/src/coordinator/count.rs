@@ -1,5 +1,5 @@
-//! Cluster-wide key counts. Replicas maintain counts ([`gyre_storage::Store::count_keys`]), and one replica
-//! reports each slot.
+//! Cluster-wide key counts. Every replica keeps count of its keys ([`gyre_storage::Store::count_keys`]). The
+//! coordinator asks one replica of each slot for its count, and adds up the replies.
 
 use std::collections::BTreeMap;
 
@@ -27,12 +27,13 @@ impl Coordinator {
 
 #[derive(Debug, Default)]
 pub(crate) struct CountOp {
-    /// The slots that have not been requested yet.
+    /// The slots whose counts have yet to be requested, for the first time or after a failure.
     remaining: SlotSet,
-    /// Outstanding requests: node, round and slots. A node may get a further request for the slots of a node
-    /// that failed.
+    /// Outstanding requests: the node, the request's number (see `round`) and the slots. A node may get a
+    /// further request for the slots of a node that failed.
     outstanding: Vec<(NodeId, u8, SlotSet)>,
-    /// The round of the latest request. Each request has its own, by which its reply is recognized.
+    /// The number of the latest request. Each request gets a new number, which is sent as the `round` of its
+    /// request ID and identifies the reply.
     round: u8,
     /// The nodes that failed to report counts.
     failed: Vec<NodeId>,
@@ -41,7 +42,7 @@ pub(crate) struct CountOp {
 }
 
 impl CountOp {
-    /// Requests the remaining slots, and finishes when all have been counted.
+    /// Requests the counts of the remaining slots, and finishes when all have been counted.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         while !self.remaining.is_empty() {
             let Some(assignments) = self.assignments(cx) else {

@@ -1,9 +1,10 @@
 //! Epoch fencing: rejects requests that were routed by an outdated ring ([`crate::transition`]).
 //!
-//! When routing changes, operations in flight keep their replicas. Once all of them have ended, this worker
-//! routes all of its requests by the new epoch. It announces that to its peers on the links that carry its
-//! requests, so individual requests need no epoch field. Once a fence is in place, this worker rejects the
-//! requests of every worker that has not announced the fence's epoch.
+//! When a new epoch changes the ring, operations in flight keep the replicas that they started with. Once all
+//! those operations have ended, every request of this worker is routed by the new ring. The worker then
+//! announces the new epoch on each link that carries its requests, so individual requests need no epoch
+//! field. Later, the control plane sets a *fence* at that epoch. From then on, this worker rejects the
+//! requests of every peer worker that has not announced that epoch or a later one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct Routing {
     /// Every operation in flight began in this epoch or a later one.
     routed_epoch: u64,
-    /// The generation of the last operation that began before the current epoch.
+    /// The generation (sequence number) of the last operation that began before the current epoch.
     last_old_generation: u32,
     /// The peers to which `routed_epoch` has yet to be announced, and the time of the next attempt.
     peers_to_notify: Vec<NodeId>,
@@ -53,11 +54,15 @@ impl Coordinator {
         }
     }
 
-    /// Rejects all further requests that were routed by an epoch before `epoch`.
+    /// Rejects all further requests that were routed by the ring of an epoch before `epoch`. Returns `true`
+    /// once the fence is set and the ring transition may proceed.
     ///
     /// Returns `false` and sets no fence while a peer or a local operation may still send such requests. With
-    /// `is_forced`, only local operations are considered. Also returns `false` while this node holds an
-    /// intent from before `epoch`, because new replicas copy rows, not intents.
+    /// `is_forced`, only local operations are considered.
+    ///
+    /// If this node still holds a transaction's intent from before `epoch`, the fence is set but the result
+    /// is `false`. The transition must wait for that transaction, because new replicas copy only rows and
+    /// would miss the writes in the intent.
     pub fn fence(&mut self, epoch: u64, is_forced: bool) -> bool {
         let Routing { routed_epoch, announced, .. } = &self.routing;
         if *routed_epoch < epoch || (!is_forced && announced.iter().any(|&(_, announced)| announced < epoch))
@@ -76,7 +81,7 @@ impl Coordinator {
         self.routing.announced.retain(|&(known_link, _)| known_link != link);
     }
 
-    /// Records that the worker at the other end of `link` routes its requests by `epoch`.
+    /// Records that the worker at the other end of `link` routes its requests by the ring of `epoch`.
     pub(super) fn record_peer_epoch(&mut self, link: LinkId, epoch: u64) {
         let announced = &mut self.routing.announced;
         match announced.binary_search_by_key(&link, |&(known_link, _)| known_link) {

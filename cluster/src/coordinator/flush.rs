@@ -1,15 +1,16 @@
-//! FLUSHDB and FLUSHALL: stores a *flush version* on every member, which deletes all older rows without
-//! touching any key.
+//! `FLUSHDB` and `FLUSHALL`. The coordinator stores a *flush version* on every member. All rows up to that
+//! version count as deleted, so no key needs to be written.
 //!
 //! 1. The coordinator reads the clock of every live member and advances its own past them, so that the flush
 //!    version is later than every write acknowledged before the command.
-//! 2. It sends the flush version to every live member. The flush succeeds once all but `replicas - needed`
-//!    members have stored it, which guarantees the consistency level in every preference list. This node must
-//!    be among them, because it serves the client's next command.
+//! 2. It sends the flush version to every live member. If the consistency level requires R of a slot's N
+//!    replicas, the flush succeeds once at most N - R members lack the flush version, because the level is
+//!    then met for every slot. The coordinator also waits for its own store, because this node serves the
+//!    client's next command.
 //!
-//! The second phase starts only if the clocks of that many members were read. Every write that was
-//! acknowledged at that level then has a replica whose clock was read. Members that are down learn the flush
-//! version from the topology document.
+//! The second phase starts only if at most N - R clocks could not be read. Every write that was acknowledged
+//! at the flush's level then has a replica whose clock was read. Members that are down learn the flush
+//! version later, when nodes exchange the topology.
 
 use gyre_storage::Version;
 
@@ -26,8 +27,8 @@ use crate::time::Now;
 use crate::topology::DatabaseRange;
 
 impl Coordinator {
-    /// Deletes every key of `databases` by storing a flush version. Only members count toward the level,
-    /// never fallbacks. Ends in [`Outcome::Written`].
+    /// Deletes every key of `databases` by storing a flush version. Fallbacks do not count toward `level`.
+    /// Ends in [`Outcome::Written`].
     pub fn flush(
         &mut self,
         shell: &mut dyn Shell,
@@ -58,6 +59,7 @@ enum MemberProgress {
     Failed,
 }
 
+/// The two phases of a flush. Each request ID is tagged with its phase.
 const READING_CLOCKS: u8 = 1;
 const FLUSHING: u8 = 2;
 
@@ -65,19 +67,21 @@ const FLUSHING: u8 = 2;
 pub(crate) struct FlushOp {
     databases: DatabaseRange,
     level: Consistency,
+    /// The current phase: `READING_CLOCKS` or `FLUSHING`.
     round: u8,
+    /// How many members must complete each phase.
     needed: usize,
     members: Vec<(NodeId, MemberProgress)>,
     flush_version: Version,
     /// How many replicas each slot has.
     replicas: usize,
-    /// The client has its reply, and the remaining acknowledgments are counted for `WAIT`.
+    /// Whether the client has its reply. After that, the remaining acknowledgments are counted for `WAIT`.
     is_finished: bool,
 }
 
 impl FlushOp {
-    /// How many replicas of every slot have the flush version, in the worst case that all members without it
-    /// replicate the same slot. `None` before it is sent.
+    /// How many replicas of every slot have the flush version, assuming the worst case, in which all members
+    /// that lack it are replicas of the same slot. `None` before the flush version is sent.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
         let missing = self.members.len() - self.count(MemberProgress::Done);
         (self.round == FLUSHING).then(|| self.replicas.saturating_sub(missing))
@@ -92,7 +96,7 @@ impl FlushOp {
             let alive = self.count(MemberProgress::Done);
             if alive < self.needed {
                 // A node whose clock was not read may have assigned the version of a write. That write may
-                // have reached a quorum and be later than the flush version.
+                // have reached a quorum and be later than the flush version, so it would survive the flush.
                 return Action::fail(Failure::Unavailable { needed: self.needed, alive });
             }
             self.send_flush_version(cx);
@@ -178,9 +182,9 @@ impl Operation for FlushOp {
         if self.count(MemberProgress::Pending) == 0 { Action::Remove } else { Action::Wait }
     }
 
-    /// Handles the timeout of a phase. If enough clocks were read, the missing ones must not block the flush:
-    /// those nodes are stuck, and the writes that they have coordinated meanwhile count as concurrent with
-    /// the flush.
+    /// Handles the timeout of a phase. If enough clocks were read, the flush proceeds without the others. The
+    /// nodes that did not reply are unresponsive, and the writes that they have coordinated meanwhile count
+    /// as concurrent with the flush.
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
         if self.is_finished {
             return Action::Remove;

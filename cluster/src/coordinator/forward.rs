@@ -3,8 +3,8 @@
 //! If the primary rejects the request or becomes unresponsive ([`super::peers`]), another replica may act as
 //! primary ([`super::primary`]). An increment that may have been applied is never sent to another node: its
 //! client learns that the outcome is unknown. A forwarded RMW carries a deadline, so that it is not applied
-//! much later, when a paused primary resumes or a network partition heals. Nothing is sent again after the
-//! primary's link has broken, because the command may have crashed the primary.
+//! much later, when a paused primary resumes or a network partition heals. An RMW in flight is not sent to
+//! another replica if the link to its primary breaks, because the command may have crashed the primary.
 
 use gyre_storage::{Hlc, UnixMillis};
 
@@ -23,15 +23,17 @@ use crate::receipt::Receipt;
 use crate::rmw::Rmw;
 use crate::time::Now;
 
-/// The assumed transfer rate, by which the deadline is extended for large values.
+/// The assumed network transfer rate. The deadline of an RMW is extended by the time that its value takes to
+/// transfer at this rate.
 const BYTES_PER_MS: u64 = 1_000;
 
-/// Larger values are not retained for a retry.
+/// An RMW whose value is larger than this is not kept in memory after it is forwarded, so it cannot be
+/// retried on another replica.
 const RETAINED_BYTES_MAX: usize = 64 << 10;
 
-/// The time after which the coordinator no longer waits for `rmw`, forwarded at `now`, with an allowance
-/// for any member's clock drift. It must not be earlier: a primary that is merely busy must not reject a
-/// request that is still awaited.
+/// The wall-clock time after which the primary must reject `rmw`, which is forwarded at `now`. It is the time
+/// at which the coordinator stops waiting, plus the maximum clock drift between members. With an earlier
+/// deadline, a primary that is merely busy could reject a request that the coordinator is still waiting for.
 pub(crate) fn deadline(env: &Environment, now: Now, rmw: &Rmw<'_>) -> UnixMillis {
     let timeout_ms = u64::try_from(env.timers.forwards.delay.as_millis()).unwrap_or(u64::MAX);
     let transfer_ms = rmw.value_len() as u64 / BYTES_PER_MS;
@@ -43,6 +45,7 @@ pub(crate) fn deadline(env: &Environment, now: Now, rmw: &Rmw<'_>) -> UnixMillis
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Forwarder {
     pub(crate) node: NodeId,
+    /// The [time](deadline) after which the RMW must no longer be applied.
     pub(crate) deadline: UnixMillis,
     /// When the RMW was requested, by the forwarder's clock.
     pub(crate) requested_at: Hlc,
@@ -63,7 +66,8 @@ pub(crate) struct ForwardOp {
     pub(crate) may_fail_over: bool,
     /// Whether a previous primary may have applied the RMW.
     may_be_applied: bool,
-    /// The receipt that came with the primary's reply.
+    /// The write receipt in the primary's reply, which tells `WAIT` how many replicas have acknowledged the
+    /// row.
     pub(crate) receipt: Option<Receipt>,
 }
 
@@ -146,8 +150,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles a graceful shutdown of the link by `peer`, which guarantees that it has not started any
-    /// unanswered request.
+    /// Handles the graceful closing of the link by `peer`. The peer guarantees that it has not started any
+    /// request that it has not answered, so the RMWs that were forwarded to it count as rejected.
     pub fn peer_closing(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
         for op in self.operations.ids() {
             let is_forwarded_to_peer = self.operations.get(op).is_some_and(

@@ -3,13 +3,13 @@
 //!
 //! While a replica was down, fallbacks replaced it, and a write may have been acknowledged by fallbacks
 //! alone. A replica that has not received all its hints is therefore *stale*: its reply to a read counts only
-//! together with the replies of its *hint holders*, the nodes that store hints for it and are not replicas of
-//! the key. Usually enough other replicas are available, and the read contacts neither the stale replica nor
-//! its hint holders.
+//! together with the replies of its *hint holders*, which here means the nodes that store hints for it and
+//! are not themselves replicas of the key. Usually enough other replicas are available, and the read contacts
+//! neither the stale replica nor its hint holders.
 //!
 //! Gossip reports which nodes hold hints for which targets ([`HintTargetSet`]), but with a delay. For a short
-//! time after a node returns, every node is therefore assumed to hold hints for it. The same applies to this
-//! node if it previously had no peers.
+//! time after a node returns, every node is therefore assumed to hold hints for it. This node itself counts
+//! as having returned when it reaches a peer after having had no live peers.
 
 use std::time::Duration;
 
@@ -23,11 +23,13 @@ use crate::level::QuorumMode;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// The time within which gossip reports the hint holders of a returned node. That state is broadcast to all
-/// nodes, and a node that has just started receives it in its first gossip rounds.
+/// The longest time that gossip is expected to take to report the hint holders of a node that has returned.
+/// Hint holders broadcast their targets to all nodes, and a node that has just started learns the targets in
+/// its first gossip rounds.
 const GOSSIP_DELAY_MAX: Duration = Duration::from_secs(3);
-/// How many nodes clockwise from a key's replicas may have served as fallbacks. The first live ones are
-/// chosen.
+/// How many of the nodes that follow a key's replicas on the ring are considered as possible hint holders.
+/// Writes choose the first live ones as fallbacks, so nodes further along are unlikely to hold hints for the
+/// key.
 const FALLBACKS_MAX: usize = 8;
 
 /// A worker's view of the hint holders. Almost always empty.
@@ -35,7 +37,8 @@ const FALLBACKS_MAX: usize = 8;
 pub(crate) struct HintHolders {
     /// Each hint holder and the targets that it has announced.
     known: Vec<(NodeId, HintTargetSet)>,
-    /// Nodes that returned recently, and when; `None` until the next tick supplies the time.
+    /// The nodes that returned recently, each with the time of its return. That time is `None` until the next
+    /// call of `expire` fills it in.
     returned: Vec<(NodeId, Option<MonoMicros>)>,
 }
 
@@ -58,7 +61,7 @@ impl HintHolders {
 }
 
 impl Environment {
-    /// For a read of `key`, marks the stale owners among `replicas` and adds their hint holders.
+    /// For a read of `key`, marks which of `replicas` are stale, and adds their hint holders to `replicas`.
     pub(crate) fn add_hint_holders(&self, replicas: &mut Replicas, key: KeyRef<'_>, quorum_mode: QuorumMode) {
         let hint_holders = &self.peers.hint_holders;
         if hint_holders.known.is_empty() && hint_holders.returned.is_empty()

@@ -2,8 +2,9 @@
 //! window.
 //!
 //! One request in [`SAMPLE_RATIO`] is counted. A key that is not among the [`KEYS_MAX`] tracked keys replaces
-//! the least frequent one and inherits its weight, so a sufficiently frequent key cannot be missed. Unlike in
-//! the paper, the reported count excludes the inherited weight, so it is never an overestimate.
+//! the least frequent one and inherits its weight, so a sufficiently frequent key cannot be missed. A key's
+//! *weight* is its own count plus what it inherited. Unlike in the paper, the reported count excludes the
+//! inherited weight, so it includes only requests for that key.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::time::MonoMicros;
 /// The sampling ratio: one request in this many is counted. Must be a power of two.
 const SAMPLE_RATIO: u64 = 16;
 const KEYS_MAX: usize = 128;
-/// The length of a window.
+/// The length of a time window. Counting starts from zero in each window.
 const WINDOW: Duration = Duration::from_secs(10);
 
 /// A frequently accessed key, with its rates in requests per second.
@@ -37,6 +38,7 @@ pub(crate) struct HotKeys {
     /// The counts of the previous window, and its duration.
     previous: Vec<TrackedKey>,
     previous_duration: Duration,
+    /// The state of the random number generator that chooses the sampled requests.
     random: u64,
 }
 
@@ -109,7 +111,8 @@ impl HotKeys {
         } else {
             (&self.previous, self.previous_duration)
         };
-        // The first second has too few samples to extrapolate from.
+        // Divide by at least one second, because a shorter time has too few samples to extrapolate a rate
+        // from.
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1_000);
         let rate = |count: u32| u64::from(count) * SAMPLE_RATIO * 1_000 / elapsed_ms;
         let to_hot_key = |tracked: &TrackedKey| {

@@ -1,4 +1,5 @@
-//! `GYRE REPLICAS`: shows an operator each replica's record of a key, without writes or read repair.
+//! `GYRE REPLICAS`: shows an operator each replica's record of a key, without writing anything, not even a
+//! read repair.
 
 use gyre_storage::KeyRef;
 

@@ -1,10 +1,15 @@
 //! The ledger: the acknowledgment counts of writes that were answered before all of their replicas had
-//! replied.
+//! replied. `WAIT` relies on these counts.
 //!
-//! Each such write gets the next entry number, which its [`Receipt`] names. During background completion, the
-//! entry points to the operation. Afterwards only the final count remains, run-length encoded, so the whole
-//! history of a healthy cluster is one run. Both parts are bounded, and exceeding a bound can only lower a
-//! count.
+//! Each such write gets a numbered entry, and the [`Receipt`] that is reported with the write's outcome
+//! contains that number. An entry is *open* while its operation still collects acknowledgments in the
+//! background, and then refers to that operation. Afterwards the entry is *closed*, and only its final count
+//! remains.
+//!
+//! The ledger has two parts. The *window* holds the oldest open entry and all later entries individually.
+//! Older entries are run-length encoded: consecutive entries with the same count form one *run*, so the whole
+//! history of a healthy cluster is a single run. Both parts are limited in size. When a limit is reached, the
+//! ledger may report too few acknowledgments for old writes, but never too many.
 
 use std::collections::VecDeque;
 
@@ -14,10 +19,10 @@ use super::shell::OpId;
 use crate::outcome::{Failure, Outcome};
 use crate::receipt::{LedgerId, LedgerRange, Receipt};
 
-/// How many entries are kept individually, 16 bytes each. Beyond that, the oldest is closed with the count
-/// that its receipt was issued with.
+/// The maximum number of entries in the window, 16 bytes each. Beyond that, the oldest entry is closed with
+/// the count that it had when it was opened.
 const WINDOW_ENTRIES_MAX: usize = 1 << 18;
-/// How many runs are kept, 16 bytes each. Beyond that, the two oldest merge and keep the lower count.
+/// The maximum number of runs, 16 bytes each. Beyond that, the two oldest merge and keep the lower count.
 const RUNS_MAX: usize = 1 << 14;
 
 #[derive(Clone, Copy, Debug)]
@@ -27,8 +32,8 @@ struct Entry {
     acked: u8,
 }
 
-/// The entries from `first` up to the next run, or up to the window, ended with at least `acked`
-/// acknowledgments.
+/// Consecutive closed entries, each of which ended with at least `acked` acknowledgments. A run extends from
+/// entry number `first` to the start of the next run or of the window.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     first: u64,
@@ -105,8 +110,9 @@ impl Ledger {
 }
 
 impl Coordinator {
-    /// Returns `receipt` with the current count, which is never lower. A receipt of another ledger, such as
-    /// one from before a restart, becomes final with the count that it has.
+    /// Returns `receipt` updated to the current number of acknowledgments, which is never lower than the
+    /// number that it had. A receipt from another ledger, such as one from before a restart, keeps its count,
+    /// and that count becomes final.
     #[must_use]
     pub fn refresh_receipt(&self, receipt: Receipt) -> Receipt {
         let current_count = |op| {

@@ -1,5 +1,5 @@
-//! Per-key lock queues with wait-die deadlock prevention (Rosenkrantz, Stearns, Lewis 1978), for use by
-//! shells.
+//! Per-key lock queues with wait-die deadlock prevention (Rosenkrantz, Stearns, Lewis 1978). Implementations
+//! of [`Shell::lock`](super::Shell::lock) are built on them.
 
 use std::collections::VecDeque;
 
@@ -13,7 +13,8 @@ use crate::ring::PREFERENCE_LIST_LEN_MAX;
 pub struct LockRequest {
     /// The request's rank: a lower rank means a higher priority. Transactions come first, oldest first.
     /// Single-key read-modify-writes (RMWs) follow, ordered by their primary's index in the key's preference
-    /// list. The `node` field is the RMW's primary or the transaction's coordinator.
+    /// list. The rank is represented as a [`Version`], whose `node` field is the RMW's primary or the
+    /// transaction's coordinator.
     pub rank: Version,
     pub wait_policy: WaitPolicy,
 }
@@ -30,13 +31,14 @@ impl LockRequest {
 /// The holders and waiters behind which a lock request may queue without risking deadlock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitPolicy {
-    /// Any: the operation holds no other lock.
+    /// The request may wait behind any other, because the operation holds no other lock.
     Any,
-    /// Only those of equal or lower priority: the operation holds locks on other keys, or its primary holds
-    /// this key's lock on other nodes.
+    /// The request may wait only behind requests of equal or lower priority. This is for an operation that
+    /// holds locks on other keys, or whose primary holds this key's lock on other nodes.
     LowerPriority,
-    /// Like `LowerPriority`, but may also wait if all of them come from the same node as this request. That
-    /// node has already finished them, so they are about to release the lock.
+    /// Like `LowerPriority`, but the request may also wait if the holder and all waiters come from the same
+    /// node as the request itself. That node has already finished those earlier operations, so they are about
+    /// to release the lock.
     LowerPriorityOrSameNode,
 }
 
@@ -111,12 +113,12 @@ mod tests {
         assert_eq!(
             key.queue(request(6, 1, WaitPolicy::LowerPriorityOrSameNode), 'b'),
             LockResult::Queued,
-            "the holder comes from the same node, which has already finished it"
+            "the holder is an operation that the same node has already finished"
         );
         assert_eq!(
             key.queue(request(7, 2, WaitPolicy::Any), 'c'),
             LockResult::Queued,
-            "it holds no other lock"
+            "an operation without other locks may always wait"
         );
         assert_eq!(
             key.queue(request(8, 1, WaitPolicy::LowerPriorityOrSameNode), 'd'),

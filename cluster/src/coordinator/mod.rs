@@ -1,9 +1,9 @@
 //! The coordinator: runs operations against the replicas of their keys, and serves replica requests from
 //! other coordinators.
 //!
-//! Each worker thread has one. It is a sans-I/O state machine: every method takes the shell, the time and one
-//! input, passes its effects to the shell (the I/O layer around it), and returns immediately. It never
-//! blocks, reads a clock or opens a socket.
+//! Each worker thread has one coordinator, which is a sans-I/O state machine. Its I/O is performed by a
+//! *shell*. Each method takes the shell, the time and one input, passes the resulting effects to the shell,
+//! and returns immediately. The coordinator never blocks, reads a clock or opens a socket.
 //!
 //! | file | contents |
 //! |---|---|
@@ -11,7 +11,7 @@
 //! | `primary`, `forward` | primary selection and failover; RMWs forwarded to another node |
 //! | `rmw/cas_primary`, `cas_replica` | the compare-and-set that serializes RMWs: primary side and replica side |
 //! | `transaction` | atomic commit of several keys |
-//! | `serve` | all other replica requests |
+//! | `serve` | requests from other coordinators, unless a file above handles them |
 //! | `rmw/group` | group commit of the RMWs that wait for one key |
 //! | `scan`, `count`, `flush`, `inspect`, `replay`, `restore`, `rpc` | less frequent operations |
 //! | `operation` | the lifecycle of operations |
@@ -30,13 +30,15 @@
 //!    [`peer_down`](Coordinator::peer_down)), results of the disk thread pool
 //!    ([`on_local_record`](Coordinator::on_local_record), [`on_scanned`](Coordinator::on_scanned),
 //!    [`on_counted`](Coordinator::on_counted)) and granted locks ([`on_locked`](Coordinator::on_locked)).
-//! 2. Commit the batch that [`Shell::apply`] filled, then call [`on_applied`](Coordinator::on_applied) for
-//!    each of its tickets.
+//! 2. Commit the batch that [`Shell::apply`] filled, then call [`on_applied`](Coordinator::on_applied) with
+//!    the [`Ticket`] of each row in the batch. A ticket identifies the request that the coordinator made to
+//!    the shell.
 //! 3. Flush peer and client connections, then sleep until the next input or
 //!    [`next_deadline`](Coordinator::next_deadline).
 //!
-//! Every operation ends in exactly one [`Shell::finish`]. Every message carries the sender's clock, which the
-//! link observes ([`HybridClock::observe`]) before it passes the message to the coordinator.
+//! Every operation ends in exactly one [`Shell::finish`]. Every message carries a timestamp from the sender's
+//! clock. The shell advances the local clock to that timestamp ([`HybridClock::observe`]) before it passes
+//! the message to the coordinator.
 
 mod cas_replica;
 mod context;
@@ -125,7 +127,7 @@ impl Coordinator {
 
     /// Handles a message from the peer `from`: either a reply to one of this worker's requests, or a request
     /// whose reply goes back over `link`. Ignores the messages that the shell handles itself, such as
-    /// Topology, Gossip and Ping.
+    /// `Topology`, `Gossip` and `Ping`.
     pub fn receive(
         &mut self,
         shell: &mut dyn Shell,
@@ -147,8 +149,8 @@ impl Coordinator {
             Message::CasPrepared { request, prepared_id } => (request, Content::CasPrepared(prepared_id)),
             Message::Prepared { request } => (request, Content::Prepared),
             Message::Voted { request, reply } => (request, Content::Voted(reply)),
-            // The next three messages finish transactions, which may have begun under any ring, so no fence
-            // applies.
+            // The next three messages finish transactions, which may have begun under any ring, so these
+            // messages are served even if the sender routes by an outdated ring.
             Message::Paxos { request, transaction, step, members } => {
                 let requester = Requester::Peer { link, request };
                 return self.serve_paxos(shell, now, (transaction, members.as_ref()), step, requester);
@@ -166,7 +168,8 @@ impl Coordinator {
             Message::Counted { request, counts } => (request, Content::Counted(counts)),
             Message::RpcReply { request, bytes } => (request, Content::RpcReply(bytes.to_vec())),
             Message::ClockReply { request, clock } => {
-                // A clock that is too far ahead is ignored here; the link reports it.
+                // A peer's clock that is too far ahead is ignored here. The shell reports that problem when
+                // it checks the timestamp that every message carries.
                 let _ = self.env.clock.observe(clock, now.wall);
                 (request, Content::Clock)
             }
@@ -189,13 +192,15 @@ impl Coordinator {
         self.on_store_result(shell, now, ticket, stored.map(|()| Content::Applied));
     }
 
-    /// Like [`on_applied`](Coordinator::on_applied), for a committed string or tombstone that is superseded:
-    /// an RMW with a later version, finished or in progress, may have missed it.
+    /// Like [`on_applied`](Coordinator::on_applied), for a string or tombstone that was committed but may be
+    /// superseded: an RMW with a later version, finished or in progress, may have read the key without seeing
+    /// this row.
     pub fn on_applied_superseded(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
         self.on_store_result(shell, now, ticket, Ok(Content::Superseded { by_rmw: true }));
     }
 
-    /// Delivers a record that [`Shell::read`] could not return immediately; `None` if the store failed.
+    /// Delivers a record that [`Shell::read`] could not return immediately. `record` is `None` if the store
+    /// failed.
     pub fn on_local_record(
         &mut self,
         shell: &mut dyn Shell,
@@ -212,12 +217,13 @@ impl Coordinator {
         self.on_store_result(shell, now, ticket, Err(Reason::LargeCollection));
     }
 
-    /// Delivers the result of [`Shell::scan`]; `None` if the store failed.
+    /// Delivers the result of [`Shell::scan`]. `page` is `None` if the store failed.
     pub fn on_scanned(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, page: Option<KeysPage>) {
         self.on_store_result(shell, now, ticket, page.map(Content::Scanned).ok_or(Reason::Storage));
     }
 
-    /// Delivers the result of [`Shell::count`], indexed by database number; `None` if the store failed.
+    /// Delivers the result of [`Shell::count`], indexed by database number. `counts` is `None` if the store
+    /// failed.
     pub fn on_counted(
         &mut self,
         shell: &mut dyn Shell,
@@ -282,8 +288,9 @@ impl Coordinator {
         self.drive(shell, now, op, |operation, cx| operation.on_response(cx, response));
     }
 
-    /// Restarts the timeout of `request` from `at`: the time at which a large request or reply last made
-    /// progress, or the peer reported that it was still processing the request.
+    /// Restarts the timeout of `request` from the time `at`. That is either when the transfer of a large
+    /// request or reply last made progress, or when the peer reported that it was still processing the
+    /// request.
     pub fn extend_deadline(&mut self, request: RequestId, at: MonoMicros) {
         let (op, _) = OpId::of_request(request);
         let deadline = at + self.env.config.timeout;
@@ -293,8 +300,8 @@ impl Coordinator {
         }
     }
 
-    /// Expires the deadlines due at `now`, hedges slow reads, and detects unresponsive peers. Cheap when
-    /// nothing is due.
+    /// Times out the operations whose deadline has passed, hedges slow reads (sends them to one more
+    /// replica), and detects unresponsive peers. Cheap when nothing is due.
     pub fn tick(&mut self, shell: &mut dyn Shell, now: Now) {
         while let Some((op, timer_kind)) = self.next_due(now) {
             match timer_kind {
@@ -324,7 +331,8 @@ impl Coordinator {
     }
 
     /// When [`tick`](Coordinator::tick) is next due, as currently known. An earlier call is harmless, and a
-    /// later one only causes delay. Returns `None` when idle; one call per [`IDLE_TICK`] then suffices.
+    /// later one only delays the work that is due. Returns `None` when the coordinator is idle; one call of
+    /// `tick` per [`IDLE_TICK`] then suffices.
     pub fn next_deadline(&self) -> Option<MonoMicros> {
         let env = &self.env;
         [env.timers.next(), env.next_check(), env.transaction_state.next_deadline(), self.next_announcement()]

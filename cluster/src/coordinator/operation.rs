@@ -38,20 +38,21 @@ use crate::transaction::paxos::PaxosReply;
 /// The state machine of an operation in flight. Each method handles one event and returns the next
 /// [`Action`].
 pub(crate) trait Operation {
-    /// Performs the first step, for [`Coordinator::begin`]. Reads, writes and forwarded operations perform
-    /// theirs before they are registered.
+    /// Performs the operation's first step. [`Coordinator::begin`] calls this. Reads, writes and forwarded
+    /// operations do not use it: they perform their first step before they are added to [`Operations`].
     fn start(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
 
-    /// Continues after the operation has switched to [another projection](Action::SetProjection) of its key.
+    /// Continues after the operation has [changed its projection](Action::SetProjection), the part of the
+    /// key's record that it reads.
     fn on_projection_changed(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action;
 
-    /// Called when the first replicas take longer than usual to reply.
+    /// Called when the replicas that were contacted first take longer than usual to reply.
     fn on_slow(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
@@ -80,10 +81,10 @@ pub(crate) enum Action {
     Background(Option<Outcome>),
     /// Remove the operation without reporting an outcome.
     Remove,
-    /// The whole key is not available: continue with the projection to these element IDs or, if `None`, wait
-    /// for the whole key.
+    /// Change which part of a large collection the operation reads, and continue. `Some` selects the elements
+    /// with these encoded IDs. `None` selects the whole key, however long it takes to load.
     SetProjection(Option<Vec<u8>>),
-    /// Forwarding to this primary has failed: retry on another replica.
+    /// The attempt to forward a read-modify-write (RMW) to its primary has failed: retry on another replica.
     Reroute(PreviousAttempt),
 }
 
@@ -102,7 +103,8 @@ impl Action {
 pub(crate) struct Response {
     /// The node that replied: a peer or this node.
     pub(crate) from: NodeId,
-    /// The round of the request that this response answers.
+    /// The tag that the operation put in the ID of the request (see [`OpId::request`]). It tells which step
+    /// of the operation this response belongs to.
     pub(crate) round: u8,
     pub(crate) content: Content,
 }
@@ -111,22 +113,24 @@ pub(crate) struct Response {
 pub(crate) enum Content {
     /// A row, a repair or a flush version has been stored.
     Applied,
-    /// The row has been stored but may be superseded: the replica may have a newer row or, if `by_rmw`, a
-    /// newer read-modify-write (RMW) may have missed this one.
+    /// The row has been stored but may be superseded. If `by_rmw` is `false`, the replica may have a newer
+    /// row. If it is `true`, an RMW with a newer version may have read the key without seeing this row.
     Superseded {
         by_rmw: bool,
     },
     /// A compare-and-set conflict: the replica's record does not have the expected digest.
     Conflict,
-    /// The replica has prepared the row, and awaits the decision under this ID.
+    /// The replica has prepared the row of a two-phase compare-and-set. The decision to commit or abort must
+    /// name this ID.
     CasPrepared(RequestId),
     /// The decision on a row prepared on this node, and the request ID for the reply.
     CasDecision {
         request: RequestId,
         is_commit: bool,
     },
-    /// A participant holds the intent of a transaction.
+    /// A replica has prepared a transaction and holds its intent.
     Prepared,
+    /// A replica's reply in the Paxos vote on a transaction's outcome.
     Voted(PaxosReply),
     Found(Record),
     /// Like `Found`, for a read of [`ReadMode::Versions`](super::shell::ReadMode).
@@ -138,7 +142,7 @@ pub(crate) enum Content {
     Counted(Vec<KeyCount>),
     /// The reply to an RPC to another node's shell.
     RpcReply(Vec<u8>),
-    /// A peer has returned its clock, and the local clock has observed it.
+    /// A peer has replied with the time on its clock, and the local clock has been advanced to that time.
     Clock,
     /// The operation has acquired the key's lock.
     Locked,
@@ -149,7 +153,8 @@ pub(crate) enum Content {
 }
 
 impl Response {
-    /// Whether this response applies to `round`.
+    /// Whether this response answers a request that was tagged with `round`. `PeerLost` applies to every
+    /// request.
     pub(crate) fn applies_to(&self, round: u8) -> bool {
         self.round == round || matches!(self.content, Content::PeerLost)
     }
@@ -167,13 +172,15 @@ pub(crate) enum Origin {
 }
 
 impl Origin {
+    /// The origin of an operation that statistics count as administrative, such as a scan or a flush.
     pub(crate) fn admin(tag: Tag, level: Consistency) -> Origin {
         Origin::Client { tag, class: OperationClass::Admin, level }
     }
 }
 
 /// Any operation. Large variants are boxed, because every move copies as many bytes as the largest variant
-/// has, and an unboxed read would double that. Writes are not boxed, to avoid an allocation for every SET.
+/// has, and an unboxed `ReadRound` would double that size. Writes are not boxed, to avoid an allocation for
+/// every SET.
 #[derive(Debug)]
 pub(crate) enum AnyOperation {
     Read(Box<ReadRound>),
@@ -229,19 +236,22 @@ impl AnyOperation {
     }
 }
 
-/// An operation with the state that all operations share.
+/// An operation's state machine, together with the fields that every kind of operation has.
 #[derive(Debug)]
 pub(crate) struct InFlight {
+    /// The operation's sequence number, which distinguishes it from earlier operations that had the same
+    /// index.
     generation: u32,
     is_in_background: bool,
-    /// Whether the deadline was extended and has no timer yet.
+    /// Whether `deadline` was extended, and no timer has been set for the new deadline yet.
     pub(crate) is_extended: bool,
     pub(crate) origin: Origin,
     /// Timers that fire before this time are obsolete.
     pub(crate) deadline: MonoMicros,
     pub(crate) key: KeyBuf,
     pub(crate) operation: AnyOperation,
-    /// Its entry in the [ledger](super::ledger), during the background completion of a write.
+    /// The number of the operation's entry in the [ledger](super::ledger), while it collects the remaining
+    /// acknowledgments of its write in the background.
     pub(crate) ledger_entry: Option<u64>,
 }
 
@@ -416,7 +426,8 @@ impl Coordinator {
         Some(in_flight.origin)
     }
 
-    /// Reports the outcomes of an operation and of the members of its group, which share its `receipt`.
+    /// Reports the outcomes of an operation and of the RMWs that joined it in a group commit. All of them get
+    /// the same write `receipt`.
     fn end_group(
         &mut self,
         shell: &mut dyn Shell,

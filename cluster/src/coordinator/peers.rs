@@ -1,20 +1,22 @@
-//! Peer liveness for request routing. A peer counts as alive if it has a link and is neither suspected nor
-//! unresponsive.
+//! Peer liveness for request routing. A peer counts as alive if it has a link, the failure detector does not
+//! suspect it of being down, and it is not *unresponsive* as described below.
 //!
 //! A frozen process, a paused machine, a hung disk and a cut cable all look the same: the link makes no
 //! progress although traffic is expected. The failure detector ([`crate::gossip`]) decides whether such a
-//! peer is dead, but it is slow. Routing needs less certainty, because using another node costs at most a
-//! hint.
+//! peer is dead, but it is slow. Routing needs less certainty, because wrongly skipping a live peer only
+//! means that the peer receives the write later, by hinted handoff.
 //!
 //! New operations therefore skip a peer once its link has stalled for three eighths of the [stall
-//! timeout](super::CoordinatorConfig::stall_timeout) while another peer responds. If no peer responds, this
-//! node may be the one that is partitioned, or all peers may be waiting for the same disk, so the full
-//! timeout applies. Operations already in flight wait for the peer for the full timeout, and no longer. The
-//! peer is used again as soon as anything arrives from it.
+//! timeout](super::CoordinatorConfig::stall_timeout) while another peer responds. The stalled peer then
+//! counts as unresponsive. If no peer responds, this node may be the one that is partitioned, or all peers
+//! may share one slow disk, so peers are skipped only after the full stall timeout. Operations already in
+//! flight stop waiting for the peer after the full stall timeout. The peer is used again as soon as anything
+//! arrives from it.
 //!
-//! A worker that was itself paused finds all its links stalled, so it measures stalls from the time it
-//! resumed. Records that it read before the pause may since have been modified by a node that took over as
-//! primary ([`Environment::has_paused_since`]).
+//! If this worker was itself paused, for example because its process was suspended, all its links appear to
+//! have stalled. It therefore measures stalls from the time at which it resumed. Records that it read before
+//! the pause may since have been modified by a node that took over as primary
+//! ([`Environment::has_paused_since`]).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -45,16 +47,17 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// After a start or a long pause, links and the failure detector may take this long to show which peers are
 /// alive.
 const VIEW_SETTLE_TIME: Duration = Duration::from_secs(3);
-/// After a longer pause, peers may have closed their links.
+/// A pause of more than this counts as long: peers may have closed their links to this worker in the
+/// meantime.
 const LONG_PAUSE_MIN: Duration = Duration::from_millis(1_500);
 
 /// Each check may ping every peer, so with more links than this the interval between checks grows in
 /// proportion.
 const LINKS_PER_INTERVAL: usize = 100;
-/// The same threshold for an idle worker.
+/// Like `LINKS_PER_INTERVAL`, for the checks of an idle worker.
 const IDLE_LINKS_PER_INTERVAL: usize = 20;
 
-/// A worker's view of its peers. All lists are sorted.
+/// A worker's view of its peers. All lists of node IDs are sorted.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     pub(crate) linked: Vec<NodeId>,
@@ -68,10 +71,11 @@ pub(crate) struct Peers {
     live: Vec<NodeId>,
     /// Peers whose disks are full, whether alive or not.
     full: Vec<NodeId>,
-    /// Whether every ring member is alive and accepts writes. This is the common case, and it saves the
-    /// lookup of each replica.
+    /// Whether every ring member is alive and accepts writes. In this common case, an operation need not look
+    /// up the state of each replica.
     pub(crate) are_all_writable: bool,
-    /// Tracks the returned nodes that may still lack rows.
+    /// Tracks the nodes that are back after being down and may still lack rows, and the nodes that hold hints
+    /// for them.
     pub(crate) hint_holders: HintHolders,
     /// When the links were last checked.
     checked_at: MonoMicros,
@@ -79,9 +83,10 @@ pub(crate) struct Peers {
     resumed_at: MonoMicros,
     /// Whether a link has stalled but has not reached the stall timeout yet.
     has_pending_stall: bool,
-    /// The time from which a peer that counts as down is likely to be down; `None` before the first check.
+    /// The time from which this worker's view of which peers are down can be trusted: `VIEW_SETTLE_TIME`
+    /// after its start or its last long pause. `None` before the first check.
     pub(crate) settled_at: Option<MonoMicros>,
-    /// Whether every member was alive at the last check.
+    /// The value of `are_all_writable` at the last check.
     were_all_writable: bool,
 }
 
@@ -118,7 +123,8 @@ impl Environment {
             self.config.liveness_changes.fetch_add(1, Ordering::Relaxed);
         }
         let returned = self.peers.live.iter().filter(|peer| !before.contains(peer));
-        // If no peer was alive, this node was the one that was unreachable.
+        // If no peer was alive before, this node was probably the unreachable one, so it may have missed
+        // writes too.
         let local = before.is_empty().then_some(&self.config.node);
         returned.chain(local).for_each(|&node| self.peers.hint_holders.record_return(node));
         self.peers.are_all_writable = self.ring.members().iter().all(|&member| self.accepts_writes(member));
@@ -130,7 +136,7 @@ impl Environment {
         let earliest = self.check_after(CHECK_INTERVAL, LINKS_PER_INTERVAL);
         let for_operations = self.timers.oldest().map(|started_at| earliest.max(started_at + CHECK_INTERVAL));
         let for_stalls = self.peers.has_pending_stall.then_some(earliest);
-        // Unresponsive peers are probed repeatedly.
+        // Keep checking while a peer is unresponsive, even if no operation is in flight.
         let unresponsive = (!self.peers.unresponsive.is_empty()).then(|| self.next_idle_check());
         [for_operations, for_stalls, unresponsive].into_iter().flatten().min()
     }
@@ -139,7 +145,8 @@ impl Environment {
         self.check_after(IDLE_TICK, IDLE_LINKS_PER_INTERVAL)
     }
 
-    /// The time `wait` after the last check, or proportionally later if there are more than `links` links.
+    /// The time at which `interval` has passed since the last check, or proportionally later if there are
+    /// more than `links` links.
     fn check_after(&self, interval: Duration, links: usize) -> MonoMicros {
         let factor = u32::try_from(self.peers.linked.len().div_ceil(links)).unwrap_or(u32::MAX);
         self.peers.checked_at + interval.saturating_mul(factor.max(1))
@@ -159,9 +166,9 @@ impl Environment {
     /// The error, if any, for a read-modify-write or a transaction that would use fallbacks in place of
     /// replicas that may still be alive.
     ///
-    /// Without a majority of real replicas, such operations are not serializable. Sloppy quorums accept that
-    /// during a partition. It must not happen merely because this node has just started, or because a second
-    /// replica is briefly slow.
+    /// Without a majority of real replicas, such operations are not serializable. With sloppy quorums, that
+    /// risk is accepted during a network partition. But it must not be taken merely because this node has
+    /// just started, or because one replica is down and another is briefly slow.
     pub(crate) fn premature_fallback_error(
         &self,
         replicas: &Replicas,
@@ -183,8 +190,9 @@ impl Environment {
         (!majority.is_met_with(owners) && majority.is_met_with(possibly_alive)).then_some(failure)
     }
 
-    /// Whether this worker was paused after `since`, a time at which an operation that is still in flight had
-    /// already started.
+    /// Whether this worker was paused after `since`. The caller must be an operation that has been in flight
+    /// since that time or earlier: pauses are detected by late link checks, which are frequent only while
+    /// operations are in flight.
     pub(crate) fn has_paused_since(&self, since: MonoMicros, now: MonoMicros) -> bool {
         let is_check_overdue = |due| since <= due && now > due + PAUSE_MIN;
         self.peers.resumed_at > since || self.next_check().is_some_and(is_check_overdue)
@@ -213,7 +221,7 @@ impl Coordinator {
     }
 
     /// Reports that data has arrived from `peer` on this worker's link. An unresponsive peer is used again.
-    /// Cheap.
+    /// This is cheap enough to call whenever data arrives.
     pub fn on_peer_activity(&mut self, peer: NodeId) {
         if set_membership(&mut self.env.peers.unresponsive, peer, false) {
             set_membership(&mut self.env.peers.timed_out, peer, false);
@@ -228,16 +236,15 @@ impl Coordinator {
         self.env.update_live();
     }
 
-    /// Reports that the failure detector considers `peer` alive again. This is the initial state of every
-    /// peer.
+    /// Reports that the failure detector considers `peer` alive again. Initially no peer is suspected.
     pub fn clear_suspicion(&mut self, peer: NodeId) {
         if set_membership(&mut self.env.peers.suspected, peer, false) {
             self.env.update_live();
         }
     }
 
-    /// Sets whether the disk of `peer` is full. Such a peer receives no values, and takes part in reads and
-    /// deletions only if the quorum needs it.
+    /// Sets whether the disk of `peer` is full. Such a peer is sent no writes that need space, and takes part
+    /// in reads and deletions only if the quorum needs it.
     pub fn set_disk_full(&mut self, peer: NodeId, is_full: bool) {
         set_membership(&mut self.env.peers.full, peer, is_full);
         self.env.update_live();
@@ -245,8 +252,8 @@ impl Coordinator {
 
     /// Sets the state of the local store. With a failed or full store, this node still coordinates but counts
     /// as a replica that is down: fallbacks replace it, hints are stored for it, and the next replica is the
-    /// primary for read-modify-writes. A full store still takes part in operations that need no space, if the
-    /// quorum needs it.
+    /// primary for read-modify-writes. With a full store, this node still takes part in operations that need
+    /// no disk space, if their quorum cannot be met without it.
     pub fn set_store_health(&mut self, store: StoreHealth) {
         self.env.store_health = store;
         self.env.update_live();
@@ -309,8 +316,8 @@ impl Coordinator {
             env.update_live();
         }
         env.peers.timed_out.clone_from(&timed_out);
-        // Repeat this at every check, because an operation that was waiting for a lock may have contacted the
-        // peer since the last one.
+        // Notify the operations at every check, not just the first: an operation that was waiting for a lock
+        // may have contacted the peer since the previous check.
         for peer in timed_out {
             self.stop_waiting_for(shell, now, peer);
         }

@@ -2,8 +2,8 @@
 //! which executes the key's RMWs one at a time. Other nodes [forward](super::forward) RMWs to it.
 //!
 //! A node that declines to act as primary has applied nothing, so the coordinator tries the next replica. An
-//! unresponsive primary may have applied the RMW. If the RMW is committed by
-//! [compare-and-set](super::cas_replica), it then *fails over* to the next replica:
+//! unresponsive primary may have applied the RMW. In that case, the RMW *fails over* to the next replica only
+//! if it is of a kind that is committed by [compare-and-set](super::cas_replica) and is not an increment:
 //!
 //! 1. The new primary fences the old one: it notifies all other replicas, which from then on reject the RMWs
 //!    requested up to that time.
@@ -11,8 +11,9 @@
 //!    never will, so the new primary applies it. Otherwise the client learns that the outcome is unknown
 //!    ([`Failure::Timeout`]).
 //!
-//! The coordinator announces whether it may fail over. A primary that would need fallbacks declines such a
-//! request, because they can be neither fenced nor read by the new primary.
+//! The forwarded request states whether the RMW may fail over. A primary that would need fallbacks to reach a
+//! quorum declines such a request, because a new primary would neither send the fence to those fallbacks nor
+//! read from them.
 
 use gyre_storage::{EvictionSample, Hlc, KeyRef};
 
@@ -44,7 +45,7 @@ pub(crate) enum PreviousAttempt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Failover {
     pub(crate) former_primary: NodeId,
-    /// When the command was forwarded to it.
+    /// When the command was forwarded to `former_primary`.
     pub(crate) requested_at: Hlc,
 }
 
@@ -66,15 +67,16 @@ impl Coordinator {
         self.route_rmw(shell, now, origin, key, (rmw, levels), PreviousAttempt::None);
     }
 
-    /// Deletes the collection at `key` if a majority confirms that it has expired, since a client may have
-    /// extended its TTL. Ends like [`Coordinator::read_modify_write`].
+    /// Deletes the collection at `key` if a majority of its replicas confirms that it has expired. The local
+    /// record is not enough, because this node may have missed a write that extended the TTL. Reports the
+    /// same outcomes as [`Coordinator::read_modify_write`].
     pub fn delete_if_expired(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
         // Executing any list of commands, even an empty one, deletes an expired collection.
         self.rmw_at_quorum(shell, now, tag, key, &Rmw::Collection { commands: &[] });
     }
 
-    /// Deletes a key if a majority confirms that it has not been written since it was sampled. Ends like
-    /// [`Coordinator::read_modify_write`], with the reply 1 if the key was deleted.
+    /// Deletes a key if a majority confirms that it has not been written since it was sampled. Reports the
+    /// same outcomes as [`Coordinator::read_modify_write`], with the reply 1 if the key was deleted.
     pub fn evict(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, victim: &EvictionSample) {
         let (key, version) = (KeyRef::new(victim.db, &victim.key), victim.version);
         self.rmw_at_quorum(shell, now, tag, key, &Rmw::DeleteIfVersion { version });
@@ -155,7 +157,7 @@ impl Coordinator {
         self.end(shell, origin, Outcome::Failed(failure));
     }
 
-    /// Sends the RMW that `op` forwarded to another replica instead.
+    /// Retries the forwarded RMW `op` on another replica, after `previous_attempt` has failed.
     pub(super) fn reroute_rmw(
         &mut self,
         shell: &mut dyn Shell,
@@ -175,10 +177,14 @@ impl Environment {
     /// The replica set of `key` for an RMW that a peer has forwarded to this node. Returns `None` if this
     /// node may not act as primary.
     ///
-    /// If this node is not in the set but sloppy quorums allow any member as a fallback, the peer's view of
-    /// which replicas are down differs from the local one. This node then replaces the last replica,
-    /// preferring one that is down: its own counter cells must be stored locally, and hinted handoff passes
-    /// them on. If the peer has not learned of a new ring yet, the previous ring is used.
+    /// This node may be missing from the set because the two nodes disagree about which replicas are down,
+    /// and the peer chose this node as a fallback. With sloppy quorums, this node then takes the place of the
+    /// last replica that is down, or of the last replica if none is down. It must be in the set because it
+    /// computes its own counter cells from its local store. Hinted handoff later delivers the rows to the
+    /// replica that was replaced.
+    ///
+    /// If this node may not act as primary under the current ring, the previous ring is tried, because the
+    /// peer may not have learned of the new one yet.
     pub(crate) fn replicas_as_primary(
         &mut self,
         key: KeyRef<'_>,
@@ -199,7 +205,8 @@ impl Environment {
         let local = self.config.node;
         let (mut replicas, _) = self.rmw_replicas(key, rmw, levels);
         if self.is_full(local) {
-            // The peer did not know yet that the disk is full. The store reserves space for this case.
+            // The peer did not know yet that this node's disk is full. The store reserves space for this
+            // case.
             replicas = replicas.with_full_owners();
         }
         if replicas.index_of(local).is_none() {

@@ -1,19 +1,21 @@
 //! Quorum reads with digest requests and blocking read repair, as in Cassandra.
 //!
-//! 1. The coordinator requests the full record from one replica: this node if it is a replica, otherwise a
-//!    live one. It requests digests from as many others as the level needs.
-//! 2. If a quorum agrees, that record is the result.
-//! 3. Otherwise the coordinator fetches and merges the differing records. Large records under frequent writes
-//!    almost always differ briefly, so their digests are first compared a few more times. A counter or
-//!    collection may need a [second read](recheck) of the replicas that were read first.
+//! 1. The coordinator requests the full record from one replica: this node if it is a replica, otherwise any
+//!    live replica. It requests digests from as many other replicas as the consistency level needs.
+//! 2. If a quorum has the same digest as that record, the record is the result.
+//! 3. Otherwise the coordinator fetches and merges the differing records. The copies of a large, frequently
+//!    written record almost always differ briefly, so their digests are compared a few more times before they
+//!    are fetched. A counter or collection may need a [second read](recheck) of the replicas that were read
+//!    first.
 //! 4. It sends each replica the rows that it lacks, and replies once a quorum has them.
 //!
 //! A read therefore returns a record that a quorum is known to hold, or to have replaced with a newer one.
-//! Any later read whose quorum overlaps sees it too, so such reads are monotonic. If a replica fails or is
-//! slow, the coordinator contacts another. It uses a fallback, which may not have the key, only if too few
-//! replicas remain.
+//! Any later read whose quorum overlaps with that quorum returns the same record or a newer one, so such
+//! reads are monotonic. If a replica fails or is slow, the coordinator contacts another. It uses a fallback,
+//! which may not have the key, only if too few replicas remain.
 //!
-//! Read-modify-writes use the same read round.
+//! [`ReadRound`] implements these steps, both for a client's read and for the read within a
+//! read-modify-write.
 
 mod digest_retry;
 mod recheck;
@@ -58,7 +60,7 @@ impl Coordinator {
         self.env.add_hint_holders(&mut replicas, key, quorum_mode);
         let op = self.operations.next_id();
         let cx = &mut Context::new(&mut self.env, shell, now, op, key);
-        // Fast path: one replica meets the level, and this node is a replica.
+        // Fast path: one reply is enough for the consistency level, and this node is a replica.
         let local = replicas.owner_index_of(cx.env.config.node);
         let is_local_enough =
             local.is_some_and(|index| quorum.is_met_with(replicas.countable(bit(index), 0)));
@@ -160,16 +162,21 @@ pub(crate) struct ReadRound {
     level: Level,
     /// The quorum that must reply. During read repair, tracks the replicas that hold the merged record.
     quorum: Quorum,
+    /// The tag in the IDs of the current requests. It changes when requests are repeated, so that late
+    /// replies to the earlier ones are ignored.
     pub(crate) round: u8,
     /// The part of the local record to read. Peers always send the full record.
     mode: ReadMode,
     pub(crate) started_at: MonoMicros,
-    /// The mask of the replicas contacted after the start, because others were slow or failed.
+    /// The bit mask of the replicas that were contacted after the initial requests, because others were slow
+    /// or failed.
     contacted_late: u8,
     digest_retries: DigestRetries,
-    /// The bit of the replica, if any, that was asked for its record after all other records had arrived.
+    /// A bit mask with the one replica that was asked for its record after all other records had arrived, or
+    /// 0 if there is none. That replica needs no [second read](recheck).
     last_read_replica: u8,
-    /// The merge of the records, while some replicas are [read again](recheck).
+    /// The result of merging the records of the first read, kept while some replicas are [read
+    /// again](recheck).
     first_merge: Option<Record>,
     /// Whether a replica reported that the key is a [large](Reason::LargeCollection) collection.
     is_too_large: bool,
@@ -178,7 +185,7 @@ pub(crate) struct ReadRound {
 }
 
 impl ReadRound {
-    /// Creates a round at `level` that needs replies from a `quorum` of `replicas`.
+    /// Creates a read at `level` that needs replies from a `quorum` of `replicas`.
     pub(crate) fn new(
         cx: &Context<'_>,
         replicas: Replicas,
@@ -209,17 +216,20 @@ impl ReadRound {
         }
     }
 
-    /// Schedules a hedged read if a spare replica could replace a slow one.
+    /// Schedules a hedged read, a request to one more replica in case a reply is late. Does nothing if no
+    /// reply is outstanding or there is no spare replica.
     fn schedule_hedge(&self, cx: &mut Context<'_>) {
         if self.mask(ReplicaReply::is_pending) != 0 && self.replicas.len() > self.quorum.needed() {
             cx.schedule_hedge();
         }
     }
 
-    /// Sends the initial requests, to peers before the local read because their replies take longest.
+    /// Sends the initial requests. The requests to peers are sent before the local read starts, because their
+    /// replies take longer.
     pub(crate) fn send_initial_requests(&mut self, cx: &mut Context<'_>) {
         let (replicas, local) = (self.replicas, self.replicas.owner_index_of(cx.env.config.node));
-        // Each non-replica coordinator starts at its own index, which spreads the reads of a hot key over all
+        // A coordinator that is not a replica starts at an index derived from its actor ID. Different
+        // coordinators thus start at different replicas, which spreads the reads of a hot key over all
         // replicas.
         let default_start = usize::try_from(cx.env.config.actor.current() % PREFERENCE_LIST_LEN_MAX as u64)
             .unwrap_or_default();
@@ -253,7 +263,8 @@ impl ReadRound {
         }
         let (node, is_initial) = (self.replicas.contact(index), cx.now.mono == self.started_at);
         self.contacted_late |= if is_initial { 0 } else { bit(index) };
-        // Request a second full record if the first is late, or if records must be merged anyway.
+        // Request a digest if another replica is supplying the full record. Request the record itself if that
+        // replica is late, or if the records must be merged anyway.
         let has_record_source = self.replies.iter().enumerate().any(|(at, reply)| match reply {
             ReplicaReply::Record(_) => true,
             ReplicaReply::RecordRequested => is_initial || cx.is_self(self.replicas.contact(at)),
@@ -320,9 +331,10 @@ impl ReadRound {
         }
     }
 
-    /// Records a reply and its latency. The latency of a late request is skipped, because the time since the
-    /// start of the round includes the hedge delay, which is itself derived from these samples. Including it
-    /// would keep increasing the delay for as long as a replica is unresponsive.
+    /// Records a reply and its latency. The latency is recorded only for the initial requests. It is measured
+    /// from the start of the read, so for a later request it would include the delay before the hedged read.
+    /// That delay is itself derived from these samples, and would keep growing for as long as a replica is
+    /// unresponsive.
     fn record_reply(&mut self, cx: &mut Context<'_>, index: usize, reply: ReplicaReply) {
         let is_initial = self.contacted_late & bit(index) == 0 && matches!(self.phase, ReadPhase::Gather);
         if is_initial && !cx.is_self(self.replicas.contact(index)) {
@@ -345,8 +357,8 @@ impl ReadRound {
                 return Some(Err(self.failure()));
             }
             if let Some(index) = self.agreed_digest() {
-                // The local record is still being read from disk and no other was requested. Fetch it from
-                // just one of the agreeing replicas.
+                // The local record is still being read from disk and no peer was asked for its record. Fetch
+                // the record from just one of the agreeing replicas.
                 self.request_record(cx, index);
                 return self.advance(cx);
             }
@@ -432,7 +444,8 @@ impl ReadRound {
             // The digest of a collection omits element tombstones, which the merge needs.
             match first.as_ref().filter(|first| first.digest() == digest && first.elements().is_none()) {
                 Some(first) => self.set(index, ReplicaReply::Record(first.clone())),
-                // This hint holder has already reported that it lacks the key, and it receives no repair.
+                // This node is not a replica, and was asked only because it may hold hints. Its digest shows
+                // that it lacks the key, so there is nothing to fetch or to repair.
                 None if self.replicas.is_extra_hint_holder(index) && digest == Record::ABSENT.digest() => {
                     self.set(index, ReplicaReply::Record(Record::ABSENT));
                 }
@@ -446,8 +459,9 @@ impl ReadRound {
         self.mask(|reply| reply.record().is_some() || reply.is_pending()) != 0
     }
 
-    /// Hedges a slow read by contacting one more replica. A fallback alone must not decide the result while a
-    /// replica is merely slow.
+    /// Hedges a slow read by contacting one more replica. If one reply is enough for the level, no fallback
+    /// is contacted: it may not have the key, and its reply alone would decide the result while the replica
+    /// is merely slow.
     pub(crate) fn hedge(&mut self, cx: &mut Context<'_>) {
         self.digest_retries.is_due = true;
         let is_repairing = matches!(self.phase, ReadPhase::Repair { .. });

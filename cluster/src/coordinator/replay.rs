@@ -12,15 +12,15 @@ use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::time::Now;
 
-/// The round that reads the local record.
+/// The tag in the request ID of the local read.
 const READING: u8 = 1;
-/// The round that sends it to the target.
+/// The tag in the ID of the request that sends the record to the target.
 const SENDING: u8 = 2;
 
 impl Coordinator {
-    /// Sends the newest local record of `key` to `target`, which has missed some of its rows. As far as is
-    /// known, none of them is older than `since`. Ends in [`Outcome::Replayed`] once `target` has stored the
-    /// record, as durably as any other row.
+    /// Sends the newest local record of `key` to `target`, which has missed some of its rows. `since` is the
+    /// timestamp of the oldest row that `target` is known to have missed. Ends in [`Outcome::Replayed`] once
+    /// `target` has stored the record, as durably as any other row.
     pub fn replay(
         &mut self,
         shell: &mut dyn Shell,
@@ -52,7 +52,8 @@ impl ReplayOp {
         // Restart the timeout, because reading a large string takes time.
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         let (key, request) = (cx.key, cx.op.request(SENDING));
-        // A fallback deletes its rows after the handoff, so it must send all of them.
+        // For a large collection, a replica sends only the elements that `target` may have missed. A fallback
+        // deletes its rows after the handoff, so it must send all of them.
         let is_replica =
             cx.env.replicas(key, QuorumMode::Strict).owner_index_of(cx.env.config.node).is_some();
         let is_large = record.bytes() > cx.env.config.large_bytes;

@@ -13,14 +13,16 @@ use crate::rmw::Rmw;
 /// A snapshot of one key's preference list, taken when the operation starts. Later changes of the ring or of
 /// liveness do not affect operations in flight.
 ///
-/// Each position belongs to a replica, its *owner*. Requests go to the position's *contact*: the owner, a
-/// fallback while the owner is down, or no node. Quorum tracking identifies positions by index and nodes as
-/// contacts. While all replicas are alive, owners and contacts are the same and the masks are zero. During a
-/// ring transition, the new owners follow the old ones.
+/// Each position in the list belongs to one replica, which this module calls the position's *owner*. Requests
+/// go to the position's *contact*. That is normally the owner. While the owner is down, it is a fallback, or
+/// no node if there is no fallback. An owner that is not its position's contact is *absent*. A reply is
+/// matched to its position through the contact, and a [`Quorum`] counts positions.
 ///
-/// A *full owner*, one whose disk is full, accepts no values, so for such writes it is absent, as if it were
-/// down. It takes part in reads and deletions if too few other replicas remain
-/// ([`Replicas::for_read_or_delete`]).
+/// The `u8` fields other than `len` are bit masks with one bit per position. They are normally zero while all
+/// replicas are alive. During a ring transition, the list has the old owners first, followed by the new ones.
+///
+/// A *full owner* is one whose disk is full. For writes that need space it is absent, as if it were down. It
+/// takes part in reads and deletions if too few other replicas remain ([`Replicas::for_read_or_delete`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Replicas {
     contacts: [NodeId; PREFERENCE_LIST_LEN_MAX],
@@ -32,9 +34,10 @@ pub(crate) struct Replicas {
     fallbacks: u8,
     /// Positions whose owner is absent only because its disk is full.
     full: u8,
-    /// For a read: the positions of returned owners that may lack rows, and of their hint holders
+    /// For a read: positions whose owner is back after being down and may still lack rows
     /// ([`super::hint_holders`]).
     stale: u8,
+    /// For a read: positions whose contact may hold hints for a stale owner.
     hint_holders: u8,
     /// The sets of positions in which a quorum is required.
     quorum_masks: OwnerMasks,
@@ -97,8 +100,8 @@ impl Replicas {
         self.index_of(node).filter(|&index| !self.is_fallback(index))
     }
 
-    /// Orders `indexes` stably: up-to-date owners, hint holders, stale owners, and finally fallbacks, which
-    /// may not have the key.
+    /// Sorts `indexes` into four groups, keeping the order within each: up-to-date owners, hint holders that
+    /// were appended to the preference list, stale owners, and finally fallbacks, which may not have the key.
     pub(crate) fn fallbacks_last(
         self,
         indexes: impl Iterator<Item = usize> + Clone,
@@ -111,8 +114,8 @@ impl Replicas {
             .chain(indexes_in(fallbacks & !extra_hint_holders))
     }
 
-    /// Marks as stale the returned owners for which `may_hold_hints` reports possible hints. Returns whether
-    /// there are any.
+    /// Marks a live owner as stale if `may_hold_hints` returns `true` for it, which means that some node may
+    /// still hold hints for that owner. Returns whether there is such an owner.
     pub(crate) fn mark_stale(&mut self, may_hold_hints: impl Fn(NodeId) -> bool) -> bool {
         let is_stale = |&index: &usize| {
             let owner = self.owner(index);
@@ -149,19 +152,20 @@ impl Replicas {
         self.stale | self.fallbacks
     }
 
-    /// Whether position `index` is beyond the preference list.
+    /// Whether position `index` is a hint holder that was appended to the preference list for a read.
     pub(crate) fn is_extra_hint_holder(&self, index: usize) -> bool {
         self.extra_hint_holders() & bit(index) != 0
     }
 
-    /// The positions of hint holders that are not fallbacks for any owner.
+    /// The positions of the hint holders that were appended to the preference list. They are marked in
+    /// `fallbacks`, but stand in for no owner.
     fn extra_hint_holders(&self) -> u8 {
         self.fallbacks & !self.absent
     }
 
     /// The subset of the `replied` positions that counts toward a read quorum. A stale owner or a fallback
     /// may lack writes that other nodes have acknowledged, so it counts only once every live owner and every
-    /// hint holder has replied or is `exempt`.
+    /// hint holder has replied or is in the mask `exempt`.
     pub(crate) fn countable(&self, replied: u8, exempt: u8) -> u8 {
         let required = self.live_owners() | self.hint_holders;
         if required & !(replied | exempt) == 0 { replied } else { replied & !self.possibly_stale() }
@@ -219,8 +223,9 @@ impl Replicas {
     }
 
     /// The mask of the positions whose live contact counts toward a quorum. Fallbacks for full owners do not
-    /// count: a reader could not know whether to contact the fallbacks, which have the new rows, or the
-    /// owners, which have the rest.
+    /// count. If they did, a write could be acknowledged by fallbacks alone while the owners are alive, and a
+    /// reader could not know whether to contact the fallbacks, which have the new rows, or the owners, which
+    /// have the older ones.
     fn countable_contacts(&self) -> u8 {
         self.all_positions() & !(self.absent & !(self.fallbacks & !self.full))
     }
@@ -306,9 +311,10 @@ impl Replicas {
         }
     }
 
-    /// The position whose contact stores the hint for the absent owner of position `index`: its fallback,
-    /// otherwise this node if it has the position `local`, otherwise the first live replica. Each absent
-    /// owner thus has exactly one hint holder, which receives the row anyway.
+    /// The position whose contact stores the hint for the absent owner of position `index`. That contact is
+    /// the owner's fallback if it has one, otherwise this node if it is a contact (`local` is its position),
+    /// and otherwise the first live contact. Each absent owner thus has exactly one hint holder, and that
+    /// hint holder is a node that receives the row in any case.
     pub(crate) fn hint_holder_index(&self, index: usize, local: Option<usize>) -> Option<usize> {
         if self.is_fallback(index) {
             return Some(index);
@@ -316,7 +322,8 @@ impl Replicas {
         local.or_else(|| (0..self.len()).find(|&other| self.is_reachable(other)))
     }
 
-    /// The owners for which the contact at position `index` stores hints, written into `ids`.
+    /// The owners for which the contact at position `index` stores hints. `local` is this node's position, if
+    /// it has one. `ids` is the buffer that the result borrows.
     pub(crate) fn hints_at<'a>(
         &self,
         index: usize,
@@ -348,7 +355,7 @@ impl Environment {
     pub(crate) fn rmw_replicas(&self, key: KeyRef<'_>, rmw: &Rmw<'_>, levels: Levels) -> (Replicas, Quorum) {
         let replicas = self.replicas(key, levels.quorum_mode);
         let quorum = replicas.quorum(levels.read.max(levels.write));
-        // `needs_space` inspects every command, so call it only if an owner is full.
+        // `needs_space` inspects every command, so call it only if an owner's disk is full.
         let may_use_full_owners = replicas.full != 0 && !rmw.needs_space();
         (if may_use_full_owners { replicas.for_read_or_delete(quorum) } else { replicas }, quorum)
     }
@@ -365,7 +372,8 @@ impl Environment {
     }
 
     /// Assigns each absent owner the next live node clockwise that is not a contact yet, while such nodes
-    /// remain. Owners that are down come first, since a full one can still reply itself.
+    /// remain. Owners that are down get their fallbacks first, since an owner with a full disk can at least
+    /// still serve reads.
     fn add_fallbacks(&self, replicas: &mut Replicas, slot: Slot) {
         let mut fallbacks = self.ring.fallbacks(slot).filter(|&node| self.accepts_writes(node));
         for mask in [replicas.absent & !replicas.full, replicas.full] {

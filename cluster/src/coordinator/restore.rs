@@ -1,6 +1,7 @@
 //! Restore from a backup: writes rows with their original versions to all replicas of their key.
 //!
-//! Uses neither fallbacks nor hints, because a hint for such an old row would be dropped immediately.
+//! Uses neither fallbacks nor hints, because hints have a maximum age, which is measured from the row's
+//! version. A hint for a row from an old backup would be dropped immediately.
 
 use gyre_storage::{KeyRef, Record};
 

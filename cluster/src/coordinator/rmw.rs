@@ -3,20 +3,21 @@
 //! 1. The RMW is routed to the key's *primary* ([`super::primary`]).
 //! 2. The primary locks the key and reads its local record.
 //! 3. A pure function computes the reply and the new row from the record ([`crate::rmw`]).
-//! 4. The primary [proposes](cas_primary) the row to the other replicas as a compare-and-set (CAS). Once a
-//!    replica with the same record accepts it, the row is decided and the primary stores it. The primary
-//!    releases the lock, and replies when the write level is met. Remaining acknowledgments are collected in
-//!    the background, as for a blind write.
+//! 4. The primary [proposes](cas_primary) the row to the other replicas as a compare-and-set (CAS). A replica
+//!    accepts the row if it has the same record as the primary. Once a majority, including the primary, has
+//!    accepted it, the row is *decided* and the primary stores it. The primary releases the lock, and replies
+//!    when the client's consistency level for writes (the *write level*) is met. Remaining acknowledgments
+//!    are collected in the background, as for a blind write.
 //!
 //! If there is nothing to write, or the CAS conflicts on all other replicas, the primary reads the key at the
-//! read level ([`super::read`]), then replies or retries. At ONE, or if fallbacks replace too many replicas,
-//! there is no CAS: the primary computes the row from that read and writes it at the write level
-//! ([`super::write`]). Two nodes that both act as primary can then lose each other's updates.
+//! client's consistency level for reads ([`super::read`]), then replies or retries. At ONE, or if fallbacks
+//! replace too many replicas, there is no CAS: the primary computes the row from that read and writes it at
+//! the write level ([`super::write`]). Two nodes that both act as primary can then lose each other's updates.
 //!
-//! Without a CAS, increments and writes with a context (siblings) write a single-writer cell that belongs to
-//! this node. They therefore merge in the local record, whichever replicas serve the read. They also hold the
-//! lock until the row is stored locally, even after the client has its reply, because the next reader of the
-//! cell must see it.
+//! Without a CAS, increments and sibling writes update a cell that only this node writes, so the newest row
+//! of that cell is in the local store. The primary therefore merges its local record into the result of the
+//! read, even if other replicas served the read. It also holds the lock until the new row is stored locally,
+//! even after the client has its reply, because the next RMW of the key must see that row.
 
 mod cas_primary;
 mod events;
@@ -57,12 +58,13 @@ enum RmwPhase {
     /// Waiting for another replica to accept the row.
     AwaitingCas,
     ReadingQuorum(Box<ReadRound>),
-    /// Reading in order to [resolve] a proposal whose outcome is unknown.
+    /// Reading in order to [resolve] a CAS whose outcome is unknown.
     Resolving(Box<ReadRound>),
-    /// Writing at the write level. Holds the pending reply.
+    /// Writing at the write level. Contains the reply to send once that level is met.
     Writing(RmwReply),
     /// Background completion: the reply has been sent. The operation still waits for the local commit and,
-    /// unless overdue, for the remaining acknowledgments.
+    /// unless `is_overdue` is set, for the remaining acknowledgments. `is_overdue` is set once the deadline
+    /// has passed, or if there are no acknowledgments to wait for.
     Background {
         is_overdue: bool,
     },
@@ -88,19 +90,22 @@ pub(crate) struct RmwOp {
     /// The newest version read so far.
     newest_read: Option<Version>,
     cas: Option<CasRound>,
-    /// Distinguishes the replies of the current phase from late replies of the previous one.
+    /// The tag in the IDs of the current phase's requests. It distinguishes their replies from late replies
+    /// to an earlier phase.
     round: u8,
     is_locked: bool,
-    /// Whether the key is reserved in order to [resolve] the proposal.
+    /// Whether the operation has reserved the key, so that this node rejects other writers while the
+    /// operation [resolves](resolve) a CAS whose outcome is unknown.
     is_reserved: bool,
-    /// How often the operation has tried to resolve the proposal.
+    /// How many times the operation has tried to resolve that CAS.
     resolve_attempts: u8,
     /// Whether the operation is at the front of the [queue of increments](locking).
     is_queue_head: bool,
-    /// Whether this node has no vote because its store cannot be read.
+    /// Whether this node *abstains*: it could not read the key from its store, so it does not count toward
+    /// the majority of the CAS.
     is_abstaining: bool,
-    /// The local record, if the RMW writes this node's cell without a CAS. If this node abstains, the result
-    /// of the quorum read.
+    /// A record saved for computing the row. If the RMW writes this node's own cell without a CAS, it is the
+    /// local record. If this node abstains, it is the result of the quorum read.
     base_record: Record,
     /// The write of the row, once it has been sent.
     write_round: Option<WriteRound>,
@@ -158,7 +163,8 @@ impl RmwOp {
         if self.rmw.uses_cas() && !self.is_abstaining {
             self.acceptors = Acceptors::of(&self.replicas, cx.env.config.node, self.levels);
             if self.failed_over.is_some() && self.acceptors.is_none() {
-                // Fallbacks do not know which rows the owners have accepted.
+                // Too few replicas are alive for a CAS, and fallbacks cannot tell whether the former
+                // primary's row was accepted. The outcome therefore remains unknown.
                 return Action::time_out(self.write_quorum().needed(), 0);
             }
             self.fence_former_primary(cx);
@@ -176,8 +182,8 @@ impl RmwOp {
 
     /// Starts an attempt to compute the row.
     fn begin_attempt(&mut self, cx: &mut Context<'_>) -> Action {
-        // Other nodes may have newer data than the majority that would accept a row computed from the local
-        // record.
+        // A successful CAS proves only that a majority has the local record. So read first if that is not
+        // enough: at ALL, while hint holders may have newer rows, or after a failover.
         let must_read = || {
             let may_be_stale =
                 self.levels.read > Consistency::Quorum || self.with_hint_holders(cx).has_stale();
@@ -189,7 +195,7 @@ impl RmwOp {
         match cx.env.config.transactions.conflict(cx.key.hash64(), true, self.levels.quorum_mode, cx.now.mono)
         {
             Some(Reason::InDoubt) => return Action::fail(Failure::InDoubt),
-            // The read waits for the transaction.
+            // A transaction is in progress on the key. A quorum read waits until it has finished.
             Some(_) => return self.start_quorum_read(cx),
             None => {}
         }
@@ -214,8 +220,8 @@ impl RmwOp {
         }
     }
 
-    /// Computes a row from the local record and proposes it. If there is nothing to write, reads instead,
-    /// since other replicas may have newer data.
+    /// Computes a row from the local record and proposes it. If there is nothing to write, starts a quorum
+    /// read instead, since the reply must not be based on a local record that may be stale.
     fn send_cas(&mut self, cx: &mut Context<'_>, acceptors: Acceptors, record: &Record) -> Action {
         if let Some(action) = self.check_failover(cx, record) {
             return action;
@@ -252,8 +258,9 @@ impl RmwOp {
         self.advance(cx)
     }
 
-    /// Handles a replica whose collection is large and not in memory. Retries with a projection of the
-    /// accessed elements, or with the whole key if replicas differ outside the projection.
+    /// Handles a read that failed because the key is a large collection. After the first failure, retries
+    /// with a *projection*: a read of only the elements that the RMW accesses. If that fails too, because the
+    /// replicas differ in other elements, retries with the whole key.
     fn change_projection(&self, cx: &Context<'_>) -> Action {
         match cx.key.projection {
             Projection::WholeIfReady => Action::SetProjection(self.group.element_ids(&self.rmw)),
@@ -262,15 +269,17 @@ impl RmwOp {
         }
     }
 
-    /// Whether the projection in `record` is insufficient. Before elements are added to a collection that has
-    /// expired, all of its old elements must be deleted, which requires the whole key.
+    /// Whether the whole key must be read, although `record` has all the elements that the RMW accesses.
+    /// Before elements are added to a collection that has expired, all of its old elements must be deleted,
+    /// which requires the whole key.
     fn needs_whole_key(&self, cx: &Context<'_>, record: &Record) -> bool {
         record.has_implicitly_deleted_rows(cx.now.wall)
             && matches!(cx.key.projection, Projection::Elements(_))
             && self.rmw.as_rmw().value_len() > 0
     }
 
-    /// Whether this worker was paused for so long that a forwarder has timed out.
+    /// Whether this worker was paused for so long that a node that forwarded this RMW, or another RMW of its
+    /// group commit, has stopped waiting.
     fn has_forwarder_timed_out(&self, cx: &Context<'_>) -> bool {
         self.forwarders().any(|forwarder| forwarder.deadline < cx.now.wall) && self.was_paused(cx)
     }
@@ -291,8 +300,9 @@ impl RmwOp {
         let (now, config) = (cx.now.wall, &cx.env.config);
         let actor = match self.rmw {
             RmwBuf::Collection(_) => cx.env.writer_id(cx.key.slot()),
-            // An in-doubt proposal may be stored only on other replicas. The writer ID then changes, so that
-            // the next increment does not overwrite it.
+            // Use the writer ID, which changes after a CAS whose outcome is unknown. The row of that CAS may
+            // be stored only on other replicas, and the next increment must not overwrite it. The offset
+            // keeps this counter cell apart from the one that transactions use (offset 1).
             RmwBuf::Add(_) if self.acceptors.is_some() => cx.env.writer_id(cx.key.slot()).wrapping_add(2),
             _ => config.actor.current(),
         };
@@ -313,8 +323,9 @@ impl RmwOp {
         self.start_quorum_read(cx)
     }
 
-    /// Continues without this node's vote, because it may have lost rows of the key, including its own cells.
-    /// A quorum of the other replicas covers every acknowledged write.
+    /// Continues after the local read has failed. This node may have lost rows of the key, including its own
+    /// cells, so it no longer counts toward the majority. A quorum of the other replicas is read instead,
+    /// which together have every acknowledged write.
     fn abstain(&mut self, cx: &mut Context<'_>) -> Action {
         self.levels.read = self.levels.read.max(Consistency::Quorum);
         self.is_abstaining = true;
@@ -336,8 +347,8 @@ impl RmwOp {
 
     fn start_quorum_read(&mut self, cx: &mut Context<'_>) -> Action {
         if self.acceptors.is_some() {
-            // The CAS detects concurrent writes, and the read may wait for a transaction that needs this
-            // lock.
+            // Release the lock, because the read may wait for a transaction that needs it. This is safe
+            // because the CAS detects concurrent writes.
             self.unlock(cx);
         }
         self.read_started_at = cx.now.mono;
@@ -370,7 +381,7 @@ impl RmwOp {
         if self.needs_whole_key(cx, record) {
             return Action::SetProjection(None);
         }
-        // The read may have skipped fallbacks, and this node may be one.
+        // Add the local record. The read may have left it out, for example if this node is a fallback.
         let record = &record.merge(&self.base_record);
         let (effect, version) = match self.effect_and_version(cx, record) {
             Err(rejection) => return Action::Finish(Outcome::Rejected(rejection)),
@@ -415,8 +426,8 @@ impl RmwOp {
             return Ok((effect, cx.env.stamp_after(cx.now, record.newest_version())));
         }
         let (rmw, actor) = (self.rmw.as_rmw(), cx.env.config.actor.current());
-        // A timestamp from a node with a wrong clock is rejected in a client's context, just as in that
-        // node's own messages.
+        // Reject a causal context whose timestamp is too far in the future. It comes from a node with a wrong
+        // clock, and would be rejected in a message from that node too.
         let context_hlc = rmw::newest_version_in_context(&rmw, &Record::ABSENT)?.hlc;
         if context_hlc > cx.env.clock.now() && cx.env.clock.observe(context_hlc, cx.now.wall).is_err() {
             return Err(RmwError::ContextAhead);
@@ -478,8 +489,9 @@ impl RmwOp {
         self.write_round.as_ref().is_some_and(WriteRound::is_storing_locally)
     }
 
-    /// If `action` finishes the operation, moves it to background completion while the local commit or, after
-    /// a successful write, an acknowledgment is outstanding.
+    /// Post-processes an `action` that finishes the operation, and returns any other action unchanged. The
+    /// operation moves to background completion if its row is not committed locally yet, or if it has
+    /// succeeded and some replicas have not acknowledged the row yet.
     fn finalize(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(mut outcome) = action else { return action };
         if let (Outcome::Failed(_), Some(_)) = (&outcome, self.failed_over) {
@@ -492,7 +504,8 @@ impl RmwOp {
                 cx.env.rotate_writer_id();
             }
         }
-        // The row is written even if the first member of a group fails.
+        // Check for success before `outcome` is replaced by that of the group's first RMW. The group's row is
+        // written even if that one RMW returns an error.
         let is_done = matches!(outcome, Outcome::Modified(_));
         if !self.group.is_empty() {
             outcome = self.group.distribute_outcome(cx, &outcome);

@@ -7,15 +7,19 @@ use crate::rmw::Rmw;
 /// The placeholder key of operations that have none.
 pub(crate) const NO_KEY: KeyRef<'static> = KeyRef::at(0, b"", 0);
 
-/// The encoded size of most RMWs, excluding their value.
+/// The buffer space reserved for the encoded fields of an RMW other than its value. It suffices for most
+/// RMWs.
 const FIELDS_BYTES: usize = 16;
 
 /// An owned RMW. Increments need no allocation.
 #[derive(Debug)]
 pub(crate) enum RmwBuf {
     Add(i64),
+    /// An encoded write or deletion of siblings, which has a causal context.
     WithContext(Vec<u8>),
+    /// Encoded commands on a collection.
     Collection(Vec<u8>),
+    /// Any other encoded RMW.
     Other(Vec<u8>),
 }
 
@@ -42,8 +46,8 @@ impl RmwBuf {
         }
     }
 
-    /// Whether the RMW may write a single-writer cell, which this node computes from its local record. Lists
-    /// also have such cells.
+    /// Whether the RMW may write a cell that only this node writes, and that it therefore computes from its
+    /// local record. Counters, siblings and lists have such cells.
     pub(crate) fn writes_own_cell(&self) -> bool {
         !matches!(self, RmwBuf::Other(_))
     }
@@ -53,8 +57,8 @@ impl RmwBuf {
         !matches!(self, RmwBuf::WithContext(_))
     }
 
-    /// Whether another replica may retry the RMW if its primary becomes unresponsive. An increment must never
-    /// count twice.
+    /// Whether another replica may retry the RMW if its primary becomes unresponsive. Increments are excluded
+    /// because they must never count twice, and sibling writes because they use no compare-and-set.
     pub(crate) fn may_fail_over(&self) -> bool {
         matches!(self, RmwBuf::Collection(_) | RmwBuf::Other(_))
     }

@@ -1,5 +1,5 @@
-//! RPCs that the shells of other nodes handle: pub/sub requests ([`crate::pubsub`]) and forwarded
-//! transactions.
+//! RPCs whose payload the coordinator does not interpret. On the receiving node, the shell (the I/O layer)
+//! handles them. They are pub/sub requests ([`crate::pubsub`]) and forwarded transactions.
 
 use gyre_storage::KeyRef;
 
@@ -33,8 +33,9 @@ impl Coordinator {
         );
     }
 
-    /// Runs `commands` as one transaction on `node`. Ends like [`send_rpc`](Coordinator::send_rpc). Without a
-    /// reply, the outcome is unknown.
+    /// Runs `commands` as one transaction on `node`. Reports the same outcome as
+    /// [`send_rpc`](Coordinator::send_rpc). If that outcome contains no reply, it is unknown whether the
+    /// transaction has committed.
     pub fn run_transaction_on(
         &mut self,
         shell: &mut dyn Shell,
@@ -53,12 +54,13 @@ impl Coordinator {
     }
 
     /// The node that runs transactions whose first key is `key`: the key's primary. Returns `None` if no
-    /// candidate is alive.
+    /// replica or permitted fallback is alive.
     pub fn primary_of(&self, key: KeyRef<'_>, quorum_mode: QuorumMode) -> Option<NodeId> {
         self.env.replicas(key, quorum_mode).primary_candidates().next()
     }
 
-    /// The writer ID under which this node modifies the collection at `key`.
+    /// The [writer ID](super::CoordinatorConfig::writer_id) that identifies this node as the author of the
+    /// list elements and increments that it writes to `key`.
     pub fn writer_id(&self, key: KeyRef<'_>) -> u64 {
         self.env.writer_id(key.slot())
     }

@@ -1,8 +1,9 @@
-//! Cluster-wide key scans, which proceed through ranges of slots that share a replica set.
+//! Cluster-wide key scans. A scan walks the ring in *pages*. A page is one request to the replicas, for keys
+//! from a range of consecutive slots that have the same replicas.
 //!
 //! Each replica lists only its live keys, so tombstones cost nothing as long as the replicas agree. If they
-//! disagree, one of them may have missed a deletion or a write. The affected keys are then resolved by normal
-//! reads, which also repair them.
+//! disagree, one of them may have missed a deletion or a write. The scan returns such keys as *unresolved*.
+//! The caller then checks them with normal reads, which also repair them.
 
 use std::collections::BTreeMap;
 
@@ -20,20 +21,20 @@ use crate::outcome::Outcome;
 use crate::ring::{OwnerMasks, Ring, bit};
 use crate::time::Now;
 
-/// The first position prefix past the end of the ring.
+/// The exclusive upper bound of position prefixes. A *position prefix* is the first 32 bits of a key's ring
+/// position, and serves as the cursor of a scan.
 pub const PREFIX_END: u64 = 1 << 32;
-/// A position prefix, the first 32 bits of a key's ring position, consists of the slot and this many hash
-/// bits.
+/// A position prefix consists of the slot and this many hash bits.
 const SLOT_SHIFT: u32 = 18;
 /// A scan returns after this many pages, however few keys it has found.
 const PAGES_MAX: usize = 64;
-/// The approximate limit on the key bytes that a replica sends for one page.
+/// The approximate limit on the total size of the key names that a replica sends for one page.
 pub(crate) const PAGE_BYTES_MAX: u32 = 4 << 20;
 
 impl Coordinator {
-    /// Scans one page of the keys of database `db` whose position prefixes lie in `from..end`, at the read
-    /// level. Continues until it has about `keys_max` keys, unless the range ends or the limit on pages is
-    /// reached first. Contacts only replicas, because fallbacks have few of the keys. Ends in
+    /// Scans the keys of database `db` whose position prefixes lie in `from..end`, at the consistency level
+    /// `level`. Requests one page after another until it has about `keys_max` keys, the range ends, or it has
+    /// reached the limit on pages. Contacts only replicas, because fallbacks have few of the keys. Ends in
     /// [`Outcome::Scanned`].
     #[expect(clippy::too_many_arguments, reason = "the shell, time and tag precede the command's arguments")]
     pub fn scan(
@@ -82,10 +83,13 @@ pub(crate) struct ScanOp {
     /// The approximate number of keys to collect before returning.
     keys_max: usize,
     keys: Vec<LiveKey>,
+    /// The names of the keys on which the replicas disagree.
     unresolved: Vec<Vec<u8>>,
     level: Consistency,
     from: u64,
     end: u64,
+    /// The tag in the IDs of the current page's requests, which distinguishes their replies from late replies
+    /// for an earlier page.
     round: u8,
     pages_done: usize,
     /// Whether the last page stopped before the end of its range, because it was full or took too long.
@@ -166,7 +170,8 @@ impl ScanOp {
         matching.fold(0, |mask, (index, _)| mask | bit(index))
     }
 
-    /// Merges the received pages up to the end of the shortest, where the scan then resumes.
+    /// Merges the replicas' pages up to the position at which the shortest page ends. The scan resumes from
+    /// there.
     fn end_page(&mut self) {
         let received = |page| if let Page::Received(page) = page { Some(page) } else { None };
         let mut pages: Vec<KeysPage> = self.pages.drain(..).filter_map(received).collect();
@@ -231,8 +236,8 @@ impl Operation for ScanOp {
     }
 }
 
-/// The first position prefix past the consecutive slots, starting at `slot`, that have the same replicas in
-/// any order.
+/// The exclusive end, as a position prefix, of the consecutive slots from `slot` on that have the same
+/// replicas as `slot`, in any order.
 fn range_end(ring: &Ring, slot: Slot) -> u64 {
     let replicas = ring.owners(slot);
     let is_same = |other: &Slot| ring.owners(*other).iter().all(|node| replicas.contains(node));

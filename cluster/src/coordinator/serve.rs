@@ -1,5 +1,6 @@
-//! Serves requests from other coordinators. As a replica, this node stores rows and returns records, scan
-//! pages and its clock. As the primary of a key, it executes forwarded read-modify-writes.
+//! Serves requests from other coordinators. As a replica, this node stores rows and replies with records,
+//! pages of a key scan, or the time on its clock. As the primary of a key, it executes forwarded
+//! read-modify-writes.
 
 use gyre_storage::{Cell, KeyRef, Projection};
 
@@ -22,7 +23,7 @@ const PAGE_KEYS_MAX: u32 = 200_000;
 
 impl Coordinator {
     /// Handles a request from the peer `from` and replies on `link`. Requests that need the store are
-    /// answered [later](reply_message).
+    /// answered by [`reply_message`] once the store has delivered its result.
     pub(super) fn serve(
         &mut self,
         shell: &mut dyn Shell,
@@ -85,8 +86,8 @@ impl Coordinator {
             } => {
                 let replicas =
                     self.env.replicas_as_primary(key, &rmw, levels).filter(|_| now.wall <= deadline);
-                // A row that only fallbacks store is invisible to the next primary, which would repeat the
-                // RMW.
+                // Decline an RMW that may fail over unless a majority of the real replicas is alive. A new
+                // primary would not see a row that only fallbacks store, and would apply the RMW again.
                 let replicas = replicas.filter(|replicas| !may_fail_over || replicas.has_live_majority());
                 let Some(replicas) = replicas else {
                     return shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });

@@ -23,12 +23,14 @@ pub(super) type LogKey = [u8; 20];
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Tag(pub u64);
 
-/// The shell's ID for a link, outbound or inbound, on which a peer's request arrived and its reply is sent.
+/// The shell's ID for the link on which a peer's request arrived. The reply is sent on the same link. Either
+/// node may have opened it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LinkId(pub u64);
 
-/// The coordinator's ID for an operation in flight: a 24-bit index and a 32-bit generation, so that it is
-/// never reused while a reply could still arrive.
+/// The coordinator's ID for an operation in flight: a 24-bit index into the table of operations, and a 32-bit
+/// *generation*, the operation's sequence number. Indexes are reused, but the generation keeps a late reply
+/// from reaching a newer operation with the same index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct OpId {
     pub(crate) index: u32,
@@ -39,7 +41,9 @@ impl OpId {
     /// The largest index, which limits the number of concurrent operations.
     pub(crate) const INDEX_MAX: u32 = (1 << 24) - 1;
 
-    /// Packs the operation and its message round into one request ID for the wire.
+    /// Packs this ID and `round` into the ID of a request. `round` is a tag that the operation chooses for
+    /// each of its steps, so that it can tell the replies to the current step from late replies to an earlier
+    /// one.
     pub(crate) fn request(self, round: u8) -> RequestId {
         RequestId(
             u64::from(self.generation) << 32
@@ -60,12 +64,13 @@ impl OpId {
 pub enum ReadMode {
     /// The whole record.
     Record,
-    /// Only the rows and their versions. The value of a large string may be omitted, because reading half a
-    /// gigabyte takes seconds.
+    /// Only the rows and their versions. The value of a large string may be omitted, because it can be up to
+    /// half a gigabyte long, which takes seconds to read.
     Versions,
 }
 
-/// Identifies a request to the shell in the call that delivers its result. Opaque to the shell.
+/// Identifies a storage request that the coordinator makes to the shell. The shell does not interpret the
+/// ticket, and passes it back with the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ticket {
     /// For an operation of this coordinator.
@@ -81,7 +86,7 @@ pub enum Ticket {
     },
     /// For a row accepted by compare-and-set: the coordinator unlocks the key and replies to the peer.
     CasAccepted { link: LinkId, request: RequestId, key_hash: u64 },
-    /// For the write of a transaction's intent, record or rows.
+    /// For the write of a transaction's intent, its Paxos state, or its committed rows.
     Transaction(TransactionId),
     /// For the deletion of an entry of the transaction log.
     LogDeletion(LogKey),
@@ -124,7 +129,7 @@ pub trait Shell {
 
     /// The time since which this worker's link to `peer` has made no progress in either direction although
     /// traffic was expected ([`crate::stall`]). Returns `None` if the link is making progress or nothing is
-    /// expected. In that case the shell pings an idle peer, so that traffic is expected from `now` on.
+    /// expected. If nothing is expected, the shell pings the peer, so that traffic is expected from `now` on.
     fn stalled_since(&mut self, peer: NodeId, now: MonoMicros) -> Option<MonoMicros> {
         let _ = (peer, now);
         None
@@ -136,7 +141,8 @@ pub trait Shell {
         let _ = buffer;
     }
 
-    /// Returns an owned `value`: a copy, or a shared slice of its buffer.
+    /// Returns `value` as owned bytes: either a copy, or a reference-counted slice of the buffer that
+    /// contains it.
     fn retain_value(&mut self, value: &[u8]) -> Bytes {
         Bytes::copy_from_slice(value)
     }
@@ -145,19 +151,21 @@ pub trait Shell {
     /// `row`. Does not read the store.
     fn may_have_newer(&self, row: &Row<'_>) -> bool;
 
-    /// Announces a read-modify-write (RMW) of `key` with `version`, before it reads the key. From now on, the
-    /// commit of an older value of this key is reported by [`on_applied_superseded`]. Returns whether
-    /// `version` is newer than every [in-doubt](Shell::mark_in_doubt) RMW of the key.
+    /// Announces a read-modify-write (RMW) of `key` with `version`, before the RMW reads the key. From now
+    /// on, when the shell commits a value of this key with an older version, it calls
+    /// [`on_applied_superseded`], because the RMW may not have seen that value. Returns whether `version` is
+    /// newer than every [in-doubt](Shell::mark_in_doubt) RMW of the key.
     ///
     /// [`on_applied_superseded`]: super::Coordinator::on_applied_superseded
     fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool;
 
     /// Marks the RMW of `key` with `version` as in doubt: this node has abandoned it, but other replicas may
-    /// have its row or still receive it. The mark may also cover other keys.
+    /// have its row or still receive it. Keys may share a mark, so other keys may appear to be in doubt too.
     fn mark_in_doubt(&mut self, key: KeyRef<'_>, version: Version);
 
-    /// Records a primary failover for the RMWs requested up to `requested_at` on all keys that hash to
-    /// `key_hash`. The mark may also cover other keys.
+    /// Records that another replica has taken over as primary. This fences the RMWs that were requested up to
+    /// `requested_at` on the keys that hash to `key_hash`. Keys may share a fence, so RMWs of other keys may
+    /// be fenced too.
     fn record_failover(&mut self, key_hash: u64, requested_at: Hlc);
 
     /// Whether [`record_failover`](Shell::record_failover) has fenced an RMW that was requested at
@@ -175,7 +183,8 @@ pub trait Shell {
     fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version);
 
     /// Reports that a node lacks the row of `key` with the version `missed`, and that no hint can be stored.
-    /// The shell counts this and marks the key's slot for repair, durably with the current batch.
+    /// The shell counts the dropped hint, and marks the key's slot for repair. The mark is persisted with the
+    /// current batch.
     fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version);
 
     /// Sets the entry `key` of the [transaction log](gyre_storage::Store::transaction_log) to `value`, or
@@ -188,14 +197,15 @@ pub trait Shell {
     /// [`gyre_storage::Store::is_complete`].
     fn is_complete(&self, slot: Slot) -> bool;
 
-    /// Whether this node may write its own cells: see [`gyre_storage::Store::accepts_own_cells`].
+    /// Whether this node may write the counter and sibling cells of its own actor: see
+    /// [`gyre_storage::Store::accepts_own_cells`].
     fn accepts_own_cells(&self) -> bool {
         true
     }
 
-    /// Reads the local record of `key`, or [the requested projection](gyre_storage::Projection), from memory.
-    /// Returns `None` if that needs a disk read; the shell then calls
-    /// [`on_local_record`](super::Coordinator::on_local_record) or
+    /// Reads the local record of `key`, or the part of it that the key's
+    /// [projection](gyre_storage::Projection) selects, from memory. Returns `None` if that needs a disk read;
+    /// the shell then calls [`on_local_record`](super::Coordinator::on_local_record) or
     /// [`on_large_collection`](super::Coordinator::on_large_collection). The record need not include
     /// uncommitted rows.
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record>;
@@ -207,8 +217,8 @@ pub trait Shell {
     /// [`on_counted`](super::Coordinator::on_counted).
     fn count(&mut self, ticket: Ticket, slots: &SlotSet);
 
-    /// Durably raises the flush version of `databases` to at least `version` and records it in the topology
-    /// document, then calls [`on_applied`](super::Coordinator::on_applied).
+    /// Durably raises the flush version of `databases` to at least `version` and records it in the topology,
+    /// then calls [`on_applied`](super::Coordinator::on_applied).
     fn set_flush_version(&mut self, ticket: Ticket, databases: DatabaseRange, version: Version);
 
     /// Acquires the lock of all keys that hash to `key_hash`, or [queues](LockResult::Queued) for it in FIFO
@@ -216,20 +226,22 @@ pub trait Shell {
     fn lock(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult;
 
     /// Like [`lock`](Shell::lock), for an RMW whose primary is this node. The shell may defer granting a free
-    /// lock until it has processed the other inputs of this event-loop iteration. RMWs of the same key then
-    /// join the group, and the memory accesses for this key overlap with those for other keys.
+    /// lock until it has processed the other inputs of this event-loop iteration. RMWs of the same key among
+    /// those inputs can then join this one in a group commit. Handling the locked keys together also lets the
+    /// CPU overlap their cache misses.
     fn lock_deferred(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult {
         self.lock(key_hash, op, lock_request)
     }
 
-    /// Releases the lock.
+    /// Releases the lock of the keys that hash to `key_hash`.
     fn unlock(&mut self, key_hash: u64);
 
     /// Reports the outcome of the operation started with `tag`, possibly before the call that started it
     /// returns.
     ///
-    /// A write has a `receipt` unless it is known to have written nothing. A read has none; for other
-    /// operations it is meaningless.
+    /// A `receipt` tells `WAIT` how many replicas have acknowledged a write. Every write has one, unless it
+    /// is known to have written nothing. A read has none, and the receipt of any other operation should be
+    /// ignored.
     fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>);
 
     /// Reports that a write of `key` with a causal context has left many siblings, or has merged them because

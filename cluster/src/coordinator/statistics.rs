@@ -1,4 +1,4 @@
-//! Coordinator statistics.
+//! The statistics that the coordinator of each worker collects.
 
 use crate::level::Consistency;
 use crate::node::NodeId;
@@ -11,9 +11,10 @@ pub enum OperationClass {
     Read,
     /// Blind writes.
     Write,
-    /// Read-modify-writes, counted on the client's node.
+    /// Read-modify-writes and the commits of transactions. A read-modify-write is counted on the node that
+    /// its client is connected to, even if it is forwarded to another node.
     Rmw,
-    /// Scans, counts, FLUSHDB and the like.
+    /// All other operations, such as key scans, key counts and `FLUSHDB`.
     Admin,
 }
 
@@ -32,49 +33,57 @@ impl OperationClass {
     }
 }
 
-/// The outcome counts for one class and level.
+/// How many operations of one class and consistency level have ended with each kind of outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OutcomeCounts {
     /// Completed operations, including those that returned an error because of the data they read.
     pub completed: u64,
-    /// [`Failure::Unavailable`] or [`Failure::DiskFull`].
+    /// Operations that failed with [`Failure::Unavailable`], [`Failure::DiskFull`],
+    /// [`Failure::ClockUnverified`], [`Failure::InDoubt`] or [`Failure::NoPrimary`].
     pub unavailable: u64,
-    /// [`Failure::Timeout`].
+    /// Operations that failed with [`Failure::Timeout`].
     pub timed_out: u64,
-    /// [`Failure::Overloaded`].
+    /// Operations that failed with [`Failure::Overloaded`].
     pub overloaded: u64,
 }
 
-/// The coordinator's monotonic counters since its creation, and the peers that are currently unresponsive.
+/// Counts of events since the coordinator was created, and a list of the peers that are currently
+/// unresponsive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
+    /// Indexed by operation class, and then by consistency level.
     outcomes: [[OutcomeCounts; 3]; 4],
-    /// Linked peers that requests currently skip because their links have stalled, in ascending order.
+    /// The peers that are connected, but that requests currently skip because the connection has stalled.
+    /// Sorted by node ID.
     pub unresponsive: Vec<NodeId>,
     /// Reads whose replicas disagreed.
     pub digest_mismatches: u64,
-    /// Blocking read repairs, sent to replicas that had replied to the read.
+    /// Read repairs that the read waited for. They are sent to replicas that have replied to the read.
     pub repairs_blocking: u64,
-    /// Background read repairs, sent to replicas that had not replied.
+    /// Read repairs that the read did not wait for. They are sent to replicas that have not replied to the
+    /// read.
     pub repairs_background: u64,
     /// Hedged reads (speculative retries): requests to a further replica because the first ones were slow.
     pub speculative_retries: u64,
-    /// Interrupted transactions that a recovery of this worker has committed.
+    /// Interrupted transactions that this worker has recovered, with the decision to commit.
     pub recovered_commits: u64,
-    /// Interrupted transactions that a recovery of this worker has aborted.
+    /// Interrupted transactions that this worker has recovered, with the decision to abort.
     pub recovered_aborts: u64,
-    /// Writes with a causal context that left enough siblings to warn the operator.
+    /// Writes with a causal context that left their key with so many siblings that the operator is warned.
     pub siblings_many: u64,
-    /// Writes with a causal context that kept only the newest sibling, since there were too many.
+    /// Writes with a causal context that dropped all siblings of their key except the newest, because the
+    /// siblings were too many or too large.
     pub siblings_merged: u64,
-    /// Siblings that those writes dropped.
+    /// The total number of siblings dropped by the writes that `writes_that_dropped_siblings` counts.
     pub siblings_dropped: u64,
     /// Read-modify-writes sent to the key's primary on another node.
     pub forwarded: u64,
-    /// Superseded writes that were resent with a new version, because a replica may have held an earlier
-    /// write from a clock that was ahead, or because a read-modify-write had missed them.
+    /// Blind writes that were resent with a new version because a replica had reported them as superseded.
+    /// Either the replica may have held an earlier write that had a greater version because its coordinator's
+    /// clock was ahead, or a read-modify-write with a greater version may not have seen the blind write.
     pub superseded_writes: u64,
-    /// Read-modify-writes that were retried after a compare-and-set conflict.
+    /// Read-modify-writes that were retried after a compare-and-set conflict, and transactions that had to
+    /// run again.
     pub conflict_retries: u64,
     /// Rows written with fallbacks in place of replicas that were down.
     pub fallback_writes: u64,
@@ -82,12 +91,13 @@ pub struct Statistics {
     pub marked_unresponsive: u64,
     /// Peer requests rejected because they were routed by an outdated ring.
     pub fenced_requests: u64,
-    /// Hints requested because a live replica did not acknowledge a row.
+    /// Hints that were requested at the end of a write, because a replica or its fallback had not
+    /// acknowledged the row.
     pub hints_late: u64,
     /// Records that this node has delivered by hinted handoff.
     pub replayed: u64,
-    /// Requests served as a replica: rows applied, records and digests read, pages scanned,
-    /// read-modify-writes.
+    /// Requests that this worker has served for peers, such as requests to store a row, to read a record or a
+    /// digest, to scan a page of keys, or to execute a read-modify-write.
     pub served: u64,
 }
 

@@ -12,29 +12,37 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The kind of timer that has fired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimerKind {
-    /// The first replicas are slow, so the operation may contact another.
+    /// The operation is still waiting for replies. A read may now send a hedged request to another replica,
+    /// and an operation that polls checks its state again.
     Slow,
     /// The operation has timed out.
     Deadline,
 }
 
-/// One FIFO queue per delay, so that both setting a timer and taking a due one are O(1). Times increase
-/// within a queue because its delay is constant, or changes so slowly that firing slightly late is harmless.
+/// The timers of all operations, in one FIFO queue for each kind of delay, so that both setting a timer and
+/// taking a due one are O(1).
+///
+/// A queue with a constant delay is always sorted by due time. The delay of hedged reads varies, so a timer
+/// can be queued behind one that is due later. That delay changes slowly, so such a timer fires only slightly
+/// late, which is harmless.
 #[derive(Debug)]
 pub(crate) struct Timers {
     /// When to hedge each read.
     pub(crate) hedges: VecDeque<(MonoMicros, OpId)>,
     /// Polling operations, by the time of their last poll.
     pub(crate) polls: VecDeque<(MonoMicros, OpId)>,
-    /// Reads, writes, local read-modify-writes, and the clock reads of FLUSHDB.
+    /// The deadlines of reads, writes, transactions and local read-modify-writes, and of the first phase of
+    /// `FLUSHDB`, which reads the clocks of all members.
     pub(crate) requests: Deadlines,
-    /// Forwarded read-modify-writes, whose timeout is slightly longer than that of local ones.
+    /// The deadlines of forwarded read-modify-writes, whose timeout is slightly longer than that of local
+    /// ones.
     pub(crate) forwards: Deadlines,
-    /// Scan pages, and the flush version of FLUSHDB.
+    /// The deadlines of the pages of key scans, and of the second phase of `FLUSHDB`, which stores the flush
+    /// version on all members.
     pub(crate) scans: Deadlines,
 }
 
-/// The operations whose timeout is `delay`, by start time.
+/// The operations that share one `timeout`, in the order of their start times.
 #[derive(Debug)]
 pub(crate) struct Deadlines {
     pub(crate) delay: Duration,
@@ -46,13 +54,14 @@ impl Deadlines {
         Deadlines { delay, started: VecDeque::new() }
     }
 
-    /// Starts the timer for `op` or one of its steps, and returns the deadline.
+    /// Starts the timeout of `op`, or of its next step if each step has its own timeout. Returns the
+    /// deadline.
     pub(crate) fn start(&mut self, now: MonoMicros, op: OpId) -> MonoMicros {
         self.started.push_back((now, op));
         now + self.delay
     }
 
-    /// Sets a timer for the extended `deadline` of `op`.
+    /// Sets another timer for `op`, whose deadline has been postponed to `deadline`.
     pub(crate) fn extend(&mut self, deadline: MonoMicros, op: OpId) {
         let delay = u64::try_from(self.delay.as_micros()).unwrap_or(u64::MAX);
         self.started.push_back((MonoMicros(deadline.0.saturating_sub(delay)), op));
@@ -70,8 +79,8 @@ impl Timers {
         }
     }
 
-    /// Takes the next timer that is due at `now`, and discards those of operations that are no longer
-    /// in flight.
+    /// Takes the next timer that is due at `now`, and discards the timers of operations that are no longer in
+    /// flight.
     pub(crate) fn pop_due(
         &mut self,
         now: MonoMicros,
@@ -98,7 +107,7 @@ impl Timers {
         None
     }
 
-    /// When the next timer is due. The result may be the timer of an operation that has already ended.
+    /// When the next timer is due. That timer may belong to an operation that has already ended.
     pub(crate) fn next(&self) -> Option<MonoMicros> {
         let hedges = self.hedges.front().map(|&(at, _)| at);
         let polls = self.polls.front().map(|&(at, _)| at + POLL_INTERVAL);
@@ -106,8 +115,8 @@ impl Timers {
         hedges.into_iter().chain(polls).chain(deadlines).min()
     }
 
-    /// The start time of the oldest operation. As with [`Timers::next`], that operation may already have
-    /// ended.
+    /// The start time of the oldest operation. As with [`Timers::next_due_at`], that operation may already
+    /// have ended.
     pub(crate) fn oldest(&self) -> Option<MonoMicros> {
         self.deadlines().filter_map(|queue| Some(queue.started.front()?.0)).min()
     }

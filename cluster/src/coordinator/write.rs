@@ -1,20 +1,24 @@
 //! Quorum writes with last-write-wins versions. A write is blind: it reads nothing.
 //!
 //! 1. The coordinator assigns the row a version and sends it in parallel to all *contacts*: the key's live
-//!    replicas, and the fallbacks for the others. For each replica (*owner*) that is down, one recipient
-//!    stores a hint.
-//! 2. The write succeeds once a quorum has the row, unless one of those replicas reports it as *superseded*:
-//!    - The replica may hold a newer row from a clock that is ahead, perhaps written before this write began.
-//!      The coordinator, whose clock the replies have advanced, resends the row once with a new version. Any
-//!      row that is newer than that version was written concurrently.
-//!    - A newer read-modify-write (RMW) may have missed the row ([`super::rmw`]). The coordinator resends
-//!      the row with a new version until no RMW is newer.
-//! 3. The write *completes in the background*, until every contact has replied or the deadline has passed.
-//!    This step is skipped if too many writes are already completing in the background.
-//! 4. For each owner that has neither acknowledged the row nor been given a hint, a node that has the row
-//!    stores a hint.
+//!    replicas, and the fallbacks for the others. For each replica that is down, one of the contacts stores a
+//!    hint. (The code calls the key's own replicas *owners*, to distinguish them from fallbacks.)
+//! 2. The write succeeds once a quorum has the row, unless a contact in that quorum reports the row as
+//!    *superseded*. A contact does so in two cases:
+//!    - The contact may hold a row with a greater version. That row may have been written before this write
+//!      began, by a node whose clock is ahead. The replies have advanced the coordinator's clock, so the
+//!      coordinator resends its row once with a new version. Any row that is newer than that version was
+//!      written concurrently.
+//!    - A read-modify-write (RMW) with a greater version may have read the key before the row arrived
+//!      ([`super::rmw`]), and would overwrite the row without having seen it. The coordinator resends the row
+//!      with a new version, and repeats that until no such RMW is reported.
+//! 3. After the reply to the client, the write *completes in the background*: it collects acknowledgments
+//!    until every contact has replied or the deadline has passed. This step is skipped if too many writes are
+//!    already completing in the background.
+//! 4. If a replica has not acknowledged the row and no hint has been stored for that replica yet, a node that
+//!    has the row stores one.
 //!
-//! RMWs end with the same write round.
+//! RMWs use the same code, [`WriteRound`], to replicate the row that they have computed.
 
 use bytes::Bytes;
 use gyre_storage::{Body, Cell, KeyRef, Row, UnixMillis, Version};
@@ -34,7 +38,7 @@ use crate::rmw::limits;
 use crate::time::{MonoMicros, Now};
 
 impl Coordinator {
-    /// Blindly writes `value` to `key`, or deletes the key if `value` is `None`. Ends in
+    /// Blindly writes `value` to `key`, or deletes the key if `value` is `None`. On success, the outcome is
     /// [`Outcome::Written`]. Returns the operation's ID, or `None` if nothing was sent.
     #[expect(clippy::too_many_arguments, reason = "the shell, time and tag precede the command's arguments")]
     pub fn write(
@@ -79,6 +83,7 @@ impl Coordinator {
     }
 }
 
+/// A blind write in progress.
 #[derive(Debug)]
 pub(crate) struct WriteOp {
     round: WriteRound,
@@ -129,7 +134,8 @@ impl WriteOp {
     fn resend(&mut self, cx: &mut Context<'_>, retained: RetainedValue) -> Action {
         cx.env.statistics.superseded_writes += 1;
         let version = match self.round.superseded {
-            // Use a version far enough ahead that no RMW gets a later one before the row arrives.
+            // Choose a version that is slightly in the future, so that no RMW is assigned a greater version
+            // while the row is on its way to the replicas.
             Superseded::ByRmw => cx.env.stamp_ahead(cx.now, cx.now.mono.since(self.sent_at)),
             _ => cx.env.stamp(cx.now),
         };
@@ -162,15 +168,17 @@ impl Operation for WriteOp {
     }
 }
 
-/// The replication of one row to the replicas of its key.
+/// One attempt to replicate a row: sends the row to the replicas of its key, and counts their replies.
+///
+/// A *position* is an index into `replicas`, and a *mask* is a set of positions with one bit for each.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WriteRound {
     pub(crate) replicas: Replicas,
     pub(crate) quorum: Quorum,
     round: u8,
     pub(crate) version: Version,
-    /// This node's position, if the write succeeds only once the row is stored locally, regardless of the
-    /// other replies.
+    /// If set, the write succeeds only once this node has stored the row, however many other replicas have
+    /// acknowledged it. The value is this node's position.
     pub(crate) required_local: Option<usize>,
     /// The mask of the replicas that rejected the row because their disks are full.
     full: u8,
@@ -181,8 +189,9 @@ pub(crate) struct WriteRound {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Superseded {
     No,
+    /// Another blind write with a greater version.
     ByWrite,
-    /// An RMW that may have missed the row.
+    /// An RMW with a greater version that may not have seen the row.
     ByRmw,
 }
 
@@ -200,7 +209,8 @@ impl WriteRound {
         }
     }
 
-    /// Sends `row` to every contact, with the hints for absent owners.
+    /// Sends `row` to every contact, together with the hints that the contact must store for replicas that
+    /// are down or have a full disk.
     pub(crate) fn send(&mut self, cx: &mut Context<'_>, row: &Row<'_>) {
         self.send_to(cx, row, u8::MAX);
     }
@@ -213,7 +223,8 @@ impl WriteRound {
                 let (local, mut ids) =
                     (replicas.index_of(cx.env.config.node), [[0; 8]; PREFERENCE_LIST_LEN_MAX]);
                 let hints = replicas.hints_at(index, local, &mut ids);
-                // An owner that has returned since the operation began is covered by its hint.
+                // Skip a replica that was down when the operation began, even if it has returned since.
+                // Hinted handoff will deliver the row to it.
                 replicas.is_reachable(index) && cx.apply_at(node, round, row, hints)
             } else {
                 cx.apply_at(node, round, row, HintTargets::NONE)
@@ -224,8 +235,8 @@ impl WriteRound {
         }
         cx.env.statistics.fallback_writes += u64::from(replicas.has_fallbacks());
         if row.body == Body::Tombstone {
-            // Deletions free space, so owners with full disks receive them too. Their replies do not count,
-            // and their hints remain.
+            // Deletions free space, so replicas with full disks receive them too. The replies of these
+            // replicas do not count toward the quorum, and hints are still stored for them.
             for owner in replicas.full() {
                 cx.apply_at(owner, round, row, HintTargets::NONE);
             }
@@ -275,12 +286,13 @@ impl WriteRound {
         self.quorum.pending() == 0
     }
 
-    /// Whether a required local commit is still outstanding.
+    /// Whether the write requires this node to store the row, and the local store has not reported the result
+    /// yet.
     pub(crate) fn is_storing_locally(&self) -> bool {
         self.required_local.is_some_and(|index| self.quorum.pending() & bit(index) != 0)
     }
 
-    /// Ends the round: for every owner that may lack the row and has no hint yet, stores a hint on a node
+    /// Ends the round: for every replica that may lack the row and has no hint yet, stores a hint on a node
     /// that has the row. If no node has acknowledged the row, there is nothing to hand off.
     pub(crate) fn store_missing_hints(&self, cx: &mut Context<'_>) {
         let WriteRound { replicas, quorum, .. } = self;
@@ -309,15 +321,17 @@ impl WriteRound {
         }
     }
 
-    /// The outcome of a write that can no longer meet its level, or has timed out.
+    /// The outcome of a write that can no longer meet its consistency level, or has timed out.
     pub(crate) fn give_up(&self) -> Action {
         let (needed, acked) = (self.quorum.needed(), self.quorum.acked());
-        // A row of this node's own cell is still stored once space is free, so its outcome is unknown.
+        // If every replica has rejected the row, the write has had no effect, unless this node is required to
+        // store it. The row may then belong to this node's own counter or sibling cell, and the local store
+        // writes such a row once space is free. The outcome is therefore unknown in that case.
         if self.required_local.is_none() && self.full.count_ones() as usize == self.replicas.len() {
             return Action::fail(Failure::DiskFull { needed, with_space: 0 });
         }
-        // Report too few acknowledgments even if a quorum has the row, because the required local one is
-        // missing.
+        // A quorum may have the row while the required acknowledgment of this node is missing. Cap the count,
+        // so that the error always reports fewer acknowledgments than were needed.
         Action::time_out(needed, acked.min(needed.saturating_sub(1)))
     }
 }
@@ -342,8 +356,8 @@ impl Context<'_> {
         (self.env.peers.are_all_writable || self.env.is_alive(node)) && self.shell.send(node, &message)
     }
 
-    /// Stores a hint for `target` on `node`, which has the rows that `target` missed. Returns `false` if the
-    /// request cannot be sent.
+    /// Stores a hint for `target` on `node`, which must have the rows that `target` has missed. Returns
+    /// `false` if the request cannot be sent.
     pub(crate) fn store_hint_on(&mut self, node: NodeId, target: NodeId, missed: Version) -> bool {
         let key = self.key;
         if self.is_self(node) {

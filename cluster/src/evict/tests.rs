@@ -153,7 +153,7 @@ fn being_over_the_limit_does_not_depend_on_which_node_is_primary() {
     let mut node = Node::new("volatile-lru");
     node.primary_slots = SlotSet::default();
     node.set(0..12_000, Some(1 << 40));
-    assert!(!node.run().is_over_limit, "other nodes evict them");
+    assert!(!node.run().is_over_limit, "the keys' primaries will evict them");
     node.primary_slots = SlotSet::all();
     node.set(0..11_990, None);
     assert!(node.run().is_over_limit, "too few keys are evictable");

@@ -41,6 +41,7 @@ fn read_all(limits: FrameLimits, bytes: &[u8], read_sizes: &[usize]) -> Result<V
     Ok(messages)
 }
 
+/// A payload of `length` bytes, filled with a repeating pattern.
 fn pattern(length: usize) -> Vec<u8> {
     (0u8..251).cycle().take(length).collect()
 }
@@ -163,6 +164,7 @@ fn malformed_chunks_are_rejected() {
     assert_rejected(&[2, 0, 0, 0, 1, CHUNK, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
 }
 
+/// Generates a message as its kind, its clock value and the lengths of the pieces of its payload.
 fn message() -> impl Strategy<Value = (u8, u64, Vec<usize>)> {
     let part = prop_oneof![4 => 0usize..200, 1 => 200_000usize..400_000];
     (any::<u8>(), any::<u64>(), vec(part, 0..4))

@@ -10,19 +10,21 @@ use crate::node::NodeId;
 pub const INTERVAL_MS_MAX: u64 = 60_000;
 /// The shortest gossip interval, in milliseconds.
 pub const INTERVAL_MS_MIN: u64 = 10;
-/// Maximum number of peers contacted per round, not counting one down peer and one seed.
+/// Maximum number of peers contacted per round, not counting the one down peer and the one seed that a round
+/// may contact in addition.
 pub const FAN_OUT_MAX: usize = 16;
 
 /// The operator-configurable gossip settings.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GossipSettings {
-    /// Time between rounds, in milliseconds, clamped to [`INTERVAL_MS_MIN`] and [`INTERVAL_MS_MAX`]. Must be
-    /// the same on all nodes.
+    /// Time between rounds, in milliseconds, clamped to the range from [`INTERVAL_MS_MIN`] to
+    /// [`INTERVAL_MS_MAX`]. In each round, a node advances its heartbeat and contacts a few peers. The
+    /// interval must be the same on all nodes.
     pub interval_ms: u64,
     /// Number of random live peers contacted per round, from 1 to [`FAN_OUT_MAX`].
     pub fan_out: usize,
-    /// The phi above which a peer is marked down. Phi rises by 1 for every 2.3 mean heartbeat intervals of
-    /// silence.
+    /// A peer is marked down when its suspicion level, *phi*, exceeds this value. While the peer is silent,
+    /// phi rises by 1 in 2.3 times the mean gap between the peer's heartbeats.
     pub phi_threshold: f64,
 }
 
@@ -59,7 +61,7 @@ pub struct GossipOptions {
 /// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum GossipEffect {
-    /// Send this to a peer, or drop it if there is no link.
+    /// Send `message` to the peer `to`, or drop the message if there is no link to that peer.
     Send { to: NodeId, message: GossipMessage },
     /// The peer is now up.
     Up { peer: NodeId },
@@ -69,7 +71,8 @@ pub enum GossipEffect {
     DiskSpace { peer: NodeId, has_free_space: bool },
     /// The set of nodes for which the peer holds hints has changed.
     HintTargets { peer: NodeId, hint_targets: HintTargetSet },
-    /// Send this node's topology to the peer, whose topology differs and does not have a later epoch.
+    /// Send this node's topology to the peer, because the peer has a different topology with the same or an
+    /// earlier epoch.
     SendTopology { to: NodeId },
 }
 
@@ -90,11 +93,11 @@ pub enum DownCause {
 /// This node's view of whether a peer is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
-    /// There has been no evidence of the peer since this node started. Counts as down.
+    /// The peer has not been marked up since this node started. It is treated as down.
     Unknown,
     /// Its heartbeats are arriving.
     Up,
-    /// It was up, but has gone silent or announced its shutdown.
+    /// It was up, but has gone silent, or has announced its shutdown or the failure of its store.
     Down,
 }
 
@@ -105,10 +108,10 @@ pub struct PeerView {
     pub liveness: Liveness,
     /// The phi accrual suspicion level, or `None` before the first heartbeat.
     pub phi: Option<f64>,
-    /// Its last heartbeat, or the default value before the first.
+    /// The peer's last heartbeat, or the default value if none has arrived.
     pub heartbeat: Heartbeat,
-    /// The highest version received of its entries.
+    /// The highest version among the peer's [gossip entries](super::GossipEntry) that this node has received.
     pub version: u64,
-    /// Its published state, or `None` until that has arrived.
+    /// The state that the peer has published, or `None` if it has not arrived yet.
     pub node_state: Option<NodeState>,
 }

@@ -1,9 +1,10 @@
 //! Versioned gossip entries: one node's state as other nodes store it.
 //!
-//! Only the owning node assigns versions. It numbers its updates within an incarnation, and each entry
-//! carries the number of the update that wrote it. A single version therefore describes exactly which entries
-//! a peer has, and the peer lacks every entry with a higher one. This is Scuttlebutt reconciliation (van
-//! Renesse, Dumitriu, Gough and Thomas, "Efficient Reconciliation and Flow Control for Anti-Entropy
+//! An *entry* is one item of a node's state, such as its address. Only that node writes its entries. It
+//! numbers its updates within an incarnation, and the *version* of an entry is the number of the update that
+//! wrote it. One number, the highest version that a peer has received, therefore describes exactly which of
+//! the node's entries the peer has: it lacks those with a higher version. This is Scuttlebutt reconciliation
+//! (van Renesse, Dumitriu, Gough and Thomas, "Efficient Reconciliation and Flow Control for Anti-Entropy
 //! Protocols", LADIS 2008).
 
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use crate::wire::{Malformed, Reader, put_varint, varint_bytes};
 pub const ENTRIES_MAX: usize = 32;
 /// Maximum size of an entry's value.
 pub const ENTRY_BYTES_MAX: usize = 512;
-/// Maximum total size of one node's values, so that they fit in one message.
+/// Maximum total size of the values of one node's entries. It ensures that all of a node's entries fit in one
+/// message.
 pub const NODE_BYTES_MAX: usize = 2_048;
 
 /// One versioned item of a node's state.
@@ -55,12 +57,13 @@ impl GossipEntry {
 
 /// The entries of one node within one incarnation.
 ///
-/// Merging keeps the higher version of each kind, so it is commutative, associative and idempotent.
+/// For each kind of entry, merging keeps the entry with the higher version, so merging is commutative,
+/// associative and idempotent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GossipEntries {
     /// The highest version, or 0 if there are no entries.
     version: u64,
-    /// Sorted by kind. Shared with messages that carry the whole list.
+    /// The entries, sorted by kind. A message that carries all of them shares this allocation.
     list: Arc<[GossipEntry]>,
 }
 
@@ -87,7 +90,7 @@ impl GossipEntries {
         self.list.iter().filter(|entry| entry.version > after).cloned().collect()
     }
 
-    /// Publishes `values` under a new version. Only for the local node's own entries.
+    /// Publishes `values` under a new version. Call this only on the local node's own entries.
     pub(super) fn publish(&mut self, values: Vec<(u8, Vec<u8>)>) {
         let version = self.version + 1;
         let entries =
@@ -95,9 +98,9 @@ impl GossipEntries {
         self.merge(&entries.collect());
     }
 
-    /// Merges `entries`, which are sorted by kind, keeping the higher versions. Returns whether an urgent
-    /// entry changed, which should then be piggybacked on other messages. Does nothing if the result would
-    /// exceed the size limits.
+    /// Merges `entries`, which are sorted by kind, keeping the higher versions. Returns whether an entry of
+    /// an [urgent](node_state::is_urgent) kind has changed, in which case the caller should spread the change
+    /// ahead of routine updates. Does nothing if the result would exceed the size limits.
     pub(super) fn merge(&mut self, entries: &Arc<[GossipEntry]>) -> bool {
         if self.list.is_empty() && is_within_limits(entries) {
             self.replace(Arc::clone(entries));
@@ -117,8 +120,8 @@ impl GossipEntries {
                 }
                 Ok(index) => {
                     let Some(existing) = merged.get_mut(index) else { continue };
-                    // Equal versions have equal values unless a node misbehaves. The greater value then wins
-                    // everywhere.
+                    // Entries with equal versions have equal values, unless a node misbehaves. If the values
+                    // differ, the greater one wins, so that all nodes still keep the same entry.
                     if (entry.version, &entry.value) > (existing.version, &existing.value) {
                         is_urgent |= node_state::is_urgent(entry.kind);
                         *existing = entry.clone();

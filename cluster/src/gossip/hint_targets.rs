@@ -1,4 +1,4 @@
-//! The gossip entry that lists the targets of a node's hints.
+//! The item of a node's gossiped state that lists its hint *targets*: the nodes for which it holds hints.
 
 use super::entry::ENTRY_BYTES_MAX;
 use crate::node::NodeId;

@@ -8,8 +8,9 @@ use crate::topology::Topology;
 
 /// The members whose state is gossiped.
 ///
-/// A sorted vector suits both access patterns. Messages carry ascending runs of members, so most lookups hit
-/// the next element, and a round that scans 10,000 members reads memory sequentially.
+/// A sorted vector is efficient for both lookups and scans. A message lists members mostly in ascending
+/// order, so the member to look up is usually the one after the previous match. The scan of up to 10,000
+/// members in each gossip round reads memory sequentially.
 #[derive(Clone, Debug)]
 pub(super) struct Members {
     /// Never empty: this node is always in it.

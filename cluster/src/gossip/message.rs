@@ -4,13 +4,14 @@
 //! step: u8 = 1 SYN | 2 ACK | 3 ACK2
 //! topology: epoch: varint | digest: u64
 //! digests: u16 × { id | incarnation, counter, version: varint }
-//! deltas: u16 × { id | incarnation, after: varint
+//! deltas: u16 × { id | incarnation, after_version: varint
 //!                 | entries: u8 × { kind: u8 | version: varint | length: varint | value } }
 //! ```
-//! Varints are LEB128, and fixed-width integers are little-endian. IDs are delta-encoded: each is the varint
-//! of its difference (modulo 2^64) from the previous ID in the message, starting from 0. In a large cluster,
-//! whose members appear in ascending runs, this saves one or two bytes per ID. Entry values (addresses,
-//! optional strings and so on) are encoded as in the [topology](crate::topology).
+//! `u16 × { … }` is a `u16` count followed by that many items. Varints are LEB128, and fixed-width integers
+//! are little-endian. Each node ID is encoded as the varint of its difference (modulo 2^64) from the previous
+//! ID in the message, or from 0 for the first ID. A message lists members mostly in ascending order, so in a
+//! large cluster this saves one or two bytes per ID. Entry values (addresses, optional strings and so on) are
+//! encoded as in the [topology](crate::topology).
 
 use std::sync::Arc;
 
@@ -23,13 +24,14 @@ use crate::wire::{Malformed, Reader, put_count, put_varint, varint_bytes};
 /// Maximum size of a message, regardless of the cluster size. A digest takes 13 to 15 bytes in a large
 /// cluster, so about 2,300 members fit in a SYN.
 pub const MESSAGE_BYTES_MAX: usize = 32 * 1_024;
-/// Maximum size of the digests in an ACK, which leaves space for entries.
+/// Maximum total size of the digests in an ACK. The rest of the message is reserved for entries.
 const ACK_DIGESTS_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 4 * 3;
 /// Maximum header size: the step, the topology fingerprint and the two counts.
 const HEADER_BYTES_MAX: usize = 1 + 10 + 8 + 2 + 2;
 /// Minimum size of a digest, which bounds the number of digests in a message.
 const DIGEST_BYTES_MIN: usize = 4;
-/// Approximate number of digests that fit in a message in a large cluster.
+/// A generous estimate of the number of digests that fit in a message in a large cluster. It is used only to
+/// preallocate memory.
 const DIGESTS_PER_MESSAGE_ESTIMATE: usize = 2_600;
 /// Maximum size of a digest.
 pub(super) const DIGEST_BYTES_MAX: usize = 40;
@@ -39,14 +41,14 @@ pub(super) const DIGEST_BYTES_MAX: usize = 40;
 pub enum GossipStep {
     /// Starts an exchange with the sender's digests.
     Syn,
-    /// The reply: the entries that the initiator lacks, and digests for members on which the initiator is
-    /// ahead.
+    /// The reply: the entries that the initiator lacks, and the responder's digests of the members for which
+    /// it has a newer heartbeat than the initiator, or older entries.
     Ack,
     /// The final step: the entries that the responder lacks.
     Ack2,
 }
 
-/// A summary of the sender's knowledge of one member.
+/// A summary of the sender's knowledge of one member. Unlike the digest of a record, it is not a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest {
     pub id: NodeId,
@@ -56,7 +58,7 @@ pub struct Digest {
     pub version: u64,
 }
 
-/// Entries of one member.
+/// The entries (versioned items of state) of one member that the receiver lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delta {
     pub id: NodeId,
@@ -184,7 +186,7 @@ pub(super) struct MessageBuilder {
 }
 
 impl MessageBuilder {
-    /// Creates a builder with space reserved for `digests` digests, or for as many as can fit.
+    /// Creates a builder. `digests` is the expected number of digests, for which memory is preallocated.
     pub(super) fn new(step: GossipStep, topology: TopologyFingerprint, digests: usize) -> MessageBuilder {
         let digests = Vec::with_capacity(digests.min(DIGESTS_PER_MESSAGE_ESTIMATE));
         let message = GossipMessage { step, topology, digests, deltas: Vec::new() };

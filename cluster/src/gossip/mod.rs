@@ -1,34 +1,38 @@
 //! Gossip: leaderless dissemination of each node's liveness and published state.
 //!
-//! Once per interval, each node increments its heartbeat and starts an exchange with three random live peers.
-//! It also contacts a down peer, with a probability that grows with the number of down peers (to discover a
-//! healed partition), and occasionally a seed. An exchange has three steps, of which the last is rarely
-//! needed:
+//! A node publishes its state as *entries*: items such as its address, each with a version number. A
+//! [`Digest`] summarizes what a node knows of one member: the last heartbeat and the highest entry version.
+//!
+//! Once per interval, each node runs a *round*: it increments its heartbeat and starts an exchange with each
+//! of three random live peers. It also contacts a down peer, with a probability that grows with the number of
+//! down peers (to discover a healed partition), and occasionally a seed. An exchange has three steps, of
+//! which the last is rarely needed:
 //!
 //! 1. SYN: the initiator's [`Digest`]s of the members. The responder applies their heartbeats immediately.
 //! 2. ACK: the newer heartbeats and the entries that the initiator lacks, plus the responder's digests of the
-//!    members on which the initiator is ahead.
+//!    members for which the initiator has newer entries.
 //! 3. ACK2: the entries that the responder lacks.
 //!
 //! This is Scuttlebutt reconciliation (van Renesse et al., LADIS 2008) with the steps of Cassandra's
-//! `Gossiper`. Unlike in either, a heartbeat is part of the digest instead of a versioned entry. In a quiet
-//! cluster only heartbeats change, and nearly all of them change between two exchanges, so this transfers
-//! them in one step instead of two.
+//! `Gossiper`. Both of those treat a heartbeat as a versioned entry, whereas Gyre puts it in the digest. In a
+//! quiet cluster only heartbeats change, and nearly all of them change between two exchanges. As part of the
+//! digest, a heartbeat is transferred in one step instead of two.
 //!
 //! # Large clusters
 //! A message is at most [`MESSAGE_BYTES_MAX`] long. If the members do not all fit, successive SYNs carry
-//! successive pages of the member list, round-robin. Each exchange then reconciles part of the membership,
-//! and a member's heartbeat travels in the corresponding fraction of exchanges.
+//! successive pages of the member list, round-robin. Each exchange then reconciles part of the membership, so
+//! with five pages, for example, a member's heartbeat is included in every fifth SYN.
 //!
-//! Important updates (a changed status, address, rack, weight or build, or a restart) do not wait for their
-//! page. For [`PIGGYBACK_ROUNDS`] rounds after learning of one, a node piggybacks that member's digest on
-//! every SYN.
+//! *Urgent* updates, such as a member's restart or a change of its status, address, rack, weight or build, do
+//! not wait until the page with that member is sent. For [`PIGGYBACK_ROUNDS`] rounds after learning of such
+//! an update, a node piggybacks the member's digest on every SYN.
 //!
 //! # Failure detection
-//! Each node runs its own phi accrual failure detector on heartbeat arrivals ([`phi`]), and verdicts are not
-//! gossiped. A member is marked up on the first new heartbeat received from it directly, or on the second one
-//! relayed by other nodes: see `Peer::record_heartbeat`. After a local process pause, failure detection is
-//! suspended for a while, and silence is measured from the end of the pause.
+//! Each node runs its own phi accrual failure detector on heartbeat arrivals ([`phi`]), and does not gossip
+//! which members it considers down. A member is marked up on the first new heartbeat received from it
+//! directly, or on the second one relayed by other nodes: see `Peer::record_heartbeat`. After this process
+//! has been paused, failure detection is suspended for [`PAUSE_INTERVALS`] intervals, and each peer's silence
+//! is measured from the end of the pause.
 //!
 //! # The topology
 //! The topology determines which nodes gossip and whose state is gossiped. Nodes that it does not list are
@@ -63,14 +67,15 @@ use crate::time::MonoMicros;
 use crate::topology::Topology;
 
 /// A gap of more than this many intervals between ticks indicates a local process pause. Failure detection is
-/// then suspended for the same length of time: 5 s by default, as in Cassandra.
+/// then suspended for this many intervals: 5 s by default, as in Cassandra.
 pub const PAUSE_INTERVALS: u64 = 5;
-/// Publication period, in intervals, of lazily published entries such as the load and the age of the oldest
-/// hint.
+/// Entries that change often, such as the load and the age of the oldest hint, are published *lazily*: only
+/// once in this many intervals.
 pub const LAZY_PUBLISH_INTERVALS: u64 = 60;
-/// Number of rounds for which an important update is piggybacked on every SYN.
+/// Number of rounds for which an urgent update is piggybacked on every SYN.
 pub const PIGGYBACK_ROUNDS: u64 = 20;
-/// Maximum number of members with piggybacked updates. Beyond that, the oldest updates wait for their page.
+/// Maximum number of members with piggybacked updates. If there are more, the oldest updates are no longer
+/// piggybacked, and are sent only with their member's page.
 pub const PIGGYBACK_MEMBERS_MAX: usize = 256;
 /// Maximum number of peers that [`Gossip::announce`] notifies directly.
 pub const ANNOUNCE_PEERS_MAX: usize = 256;
@@ -129,8 +134,8 @@ impl Gossip {
         gossip
     }
 
-    /// Switches to the members of `topology`, excluding those that have left. The state of all other nodes is
-    /// dropped without a [`GossipEffect::Down`].
+    /// Switches to the members of `topology`, excluding those that have left. The state of any node that is
+    /// no longer a member is dropped without a [`GossipEffect::Down`].
     pub fn set_topology(&mut self, now: MonoMicros, topology: &Topology) {
         self.topology = TopologyFingerprint::of(topology);
         self.members.sync_with(topology);
@@ -148,8 +153,8 @@ impl Gossip {
         self.settings = settings.clamped();
     }
 
-    /// Raises this node's incarnation, which is necessary if peers know of a higher one that belonged to
-    /// another process. Does nothing unless `incarnation` is higher than the current one.
+    /// Raises this node's incarnation, which is necessary if peers have seen a higher one from another
+    /// process with this node's ID. Does nothing unless `incarnation` is higher than the current one.
     pub fn set_incarnation(&mut self, incarnation: u64) {
         let own = &mut self.members.own_mut().heartbeat;
         if incarnation > own.incarnation {
@@ -159,17 +164,18 @@ impl Gossip {
 
     /// Updates this node's published state. [`NodeState::topology`] is ignored.
     ///
-    /// The load and the age of the oldest hint are published lazily, every [`LAZY_PUBLISH_INTERVALS`]. Other
-    /// changes are published immediately.
+    /// The load and the age of the oldest hint are published lazily, every [`LAZY_PUBLISH_INTERVALS`]
+    /// intervals, as are a few other values that change often. All other changes are published immediately.
     pub fn set_node_state(&mut self, now: MonoMicros, node_state: NodeState) {
         self.node_state = node_state;
         self.publish(now);
     }
 
     /// Like [`Gossip::set_node_state`], but also pushes the state to up to [`ANNOUNCE_PEERS_MAX`] live peers
-    /// without waiting for a round. They piggyback it on their own messages.
+    /// without waiting for a round. Those peers then piggyback the update on their own messages.
     ///
-    /// Use it for changes that peers must act on: shutdown, store failure, or a change of hint targets.
+    /// Use this method for changes that peers must act on: shutdown, store failure, or a change in the set of
+    /// nodes for which this node holds hints.
     pub fn announce(&mut self, now: MonoMicros, node_state: NodeState, effects: &mut Vec<GossipEffect>) {
         self.set_node_state(now, node_state);
         let own = self.members.own().id;
@@ -180,7 +186,7 @@ impl Gossip {
         }
     }
 
-    /// Sends this node's heartbeat and state to `to`, outside of a round.
+    /// Returns an effect that sends this node's heartbeat and state to the peer `to`, outside of a round.
     pub fn push_state(&self, to: NodeId) -> GossipEffect {
         let mut builder = MessageBuilder::new(GossipStep::Ack2, self.topology, 1);
         builder.add_digest(self.members.own().digest());
@@ -327,8 +333,8 @@ impl Gossip {
             if peer.liveness == Liveness::Up { &mut live } else { &mut down }.push(peer.id);
         }
         let mut targets = self.rng.choose_multiple(live.iter().copied(), self.settings.fan_out);
-        // If too few peers are up, down peers make up the fan-out. This is how a node that has just started
-        // finds the others.
+        // If fewer than `fan_out` peers are up, down peers are contacted to reach that number. This is how a
+        // node that has just started finds the others.
         let shortfall = self.settings.fan_out - targets.len();
         let should_probe_down = self.rng.usize(..=live.len()) < down.len();
         let peer_count = live.len() + down.len();
@@ -367,7 +373,8 @@ impl Gossip {
         builder.finish()
     }
 
-    /// Requests that the topology be sent to `from` if its topology differs and is not ahead.
+    /// Requests that this node's topology be sent to the peer `from`, if that peer has a different topology
+    /// with the same or an earlier epoch.
     fn compare_topologies(
         &mut self,
         from: NodeId,
@@ -435,7 +442,8 @@ impl Gossip {
             // Digests that do not fit are left for a later exchange.
             let _ = digests_to_send.map(Peer::digest).all(|digest| builder.add_digest(digest));
         }
-        // Incremental updates take priority over the full state of members that the peer does not know.
+        // Incremental updates take priority over the full state of members for which the peer has no entries
+        // yet.
         differences.deltas_to_send.sort_by_key(|&(_, after)| after == 0);
         for (index, after) in differences.deltas_to_send {
             if !self.members.get(index).is_some_and(|peer| builder.add_delta(peer, after)) {
@@ -475,7 +483,8 @@ impl Gossip {
     }
 }
 
-/// The differences between a peer's digests and the local state, by index in the member list.
+/// The differences between a peer's digests and the local state. Members are identified by their index in the
+/// member list.
 #[derive(Default)]
 struct Differences {
     /// The members whose entries the peer lacks, each with the version that the peer has.

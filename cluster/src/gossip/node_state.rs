@@ -1,5 +1,5 @@
-//! The state that a node gossips about itself (Cassandra's application state), and its split into versioned
-//! entries.
+//! The state that a node gossips about itself (Cassandra's application state), and its encoding as separately
+//! versioned items, called *entries*.
 
 use gyre_storage::{Hlc, Store, UnixMillis};
 
@@ -11,7 +11,8 @@ use crate::topology::{Endpoint, LABEL_BYTES_MAX, Topology};
 use crate::transition::TransitionProgress;
 use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
-/// Entry kinds. The numbers are never reused. A node always publishes all of these, and relays unknown kinds.
+/// Entry kinds. The numbers are never reused. A node always publishes an entry of each kind listed here, and
+/// relays other nodes' entries even if it does not know their kind.
 mod kind {
     pub(super) const IS_STOPPING: u8 = 1;
     pub(super) const CLIENT_ADDR: u8 = 2;
@@ -36,8 +37,8 @@ pub enum StoreHealth {
     /// The store accepts writes.
     #[default]
     Healthy,
-    /// The disk is full. The store serves reads and accepts deletions, but no values. Fallback replicas take
-    /// those writes.
+    /// The disk is full. The store serves reads and accepts deletions, but rejects writes of values, which
+    /// are sent to fallbacks instead.
     Full,
     /// The disk has failed, and the store serves neither reads nor writes. Peers mark the node down
     /// immediately.
@@ -59,7 +60,7 @@ impl StoreHealth {
 /// A fingerprint of a topology, sufficient to tell whether two nodes have the same one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopologyFingerprint {
-    /// The epoch of its [plan](crate::topology::Plan).
+    /// The epoch of the topology's [plan](crate::topology::Plan), which assigns the slots to nodes.
     pub epoch: u64,
     /// [`Topology::digest`].
     pub digest: u64,
@@ -78,37 +79,39 @@ impl TopologyFingerprint {
 pub struct NodeState {
     /// Whether the process is shutting down. Peers mark the node down immediately.
     pub is_stopping: bool,
-    /// The health of its store.
+    /// The health of the node's store.
     pub store: StoreHealth,
-    /// Whether it may have lost data. It then serves no replica reads for the affected slots until
+    /// Whether the node may have lost data. It then serves no replica reads for the affected slots until
     /// anti-entropy has completed.
     pub is_incomplete: bool,
     /// The address for Redis clients.
     pub client_addr: Endpoint,
     /// The address for peers.
     pub peer_addr: Endpoint,
-    /// Its failure domain.
+    /// The node's failure domain.
     pub rack: Option<String>,
-    /// Its weight on the ring, in vnodes.
+    /// The node's weight on the ring, in vnodes.
     pub weight: u32,
-    /// The fingerprint of its topology. [`Gossip`](super::Gossip) sets this field for the local node.
+    /// The fingerprint of the node's topology. [`Gossip`](super::Gossip) sets this field for the local node.
     pub topology: TopologyFingerprint,
-    /// The version of Gyre it runs.
+    /// The version of Gyre that the node runs.
     pub build: String,
-    /// Its load, in a unit common to all nodes. Published lazily.
+    /// The node's load: its number of connected clients. It is published *lazily*, that is, only once every
+    /// [`LAZY_PUBLISH_INTERVALS`](super::LAZY_PUBLISH_INTERVALS) gossip intervals.
     pub load: u64,
-    /// When the oldest hint that it holds was stored. Whether a hint exists is published immediately, and the
-    /// time lazily.
+    /// When the node's oldest hint was stored. A change between `None` and `Some` is published immediately,
+    /// whereas a change of the time is published lazily.
     pub oldest_hint: Option<UnixMillis>,
-    /// The nodes for which it holds hints.
+    /// The peers for which the node holds hints.
     pub hint_targets: HintTargetSet,
-    /// A lower bound on the timestamps of the rows that it holds for other nodes, with or without a hint
-    /// ([`crate::tombstone_gc::retention`]), or `None` if not known yet. Published lazily.
+    /// A lower bound on the timestamps of the rows that the node holds for other nodes, with or without a
+    /// hint, or `None` if the bound is not known yet. Tombstone GC does not advance past this bound
+    /// ([`crate::tombstone_gc::retention`]). Published lazily.
     pub retention_floor: Option<Hlc>,
-    /// The members that it has seen down for longer than the grace period
-    /// ([`crate::tombstone_gc::member_expiry`]), at most [`VOTES_MAX`].
+    /// The members that the node votes to expire, because it has seen them down for longer than
+    /// `tombstone-grace` ([`crate::tombstone_gc::member_expiry`]), at most [`VOTES_MAX`].
     pub expiry_votes: Vec<ExpiryVote>,
-    /// Its progress in the current ring transition.
+    /// The node's progress in the current ring transition.
     pub progress: TransitionProgress,
 }
 
@@ -196,7 +199,7 @@ impl NodeState {
             build: read(entries, kind::BUILD, read_label)?,
             load: read(entries, kind::LOAD, Reader::u64)?,
             oldest_hint: read(entries, kind::OLDEST_HINT, oldest_hint)?,
-            // Older versions do not publish this entry.
+            // Older versions of Gyre do not publish this entry.
             hint_targets: hint_targets(entries).unwrap_or_default(),
             retention_floor: read(entries, kind::RETENTION_FLOOR, retention_floor).flatten(),
             expiry_votes: read(entries, kind::EXPIRY_VOTES, read_expiry_votes).unwrap_or_default(),
@@ -215,7 +218,7 @@ pub(super) fn store_health(entries: &GossipEntries) -> StoreHealth {
     entries.value(kind::STORE).and_then(|value| store(&mut Reader::new(value)).ok()).unwrap_or_default()
 }
 
-/// The nodes for which the node holds hints, or `None` if that entry has not arrived.
+/// The peers for which the node holds hints, or `None` if that entry has not arrived.
 pub(super) fn hint_targets(entries: &GossipEntries) -> Option<HintTargetSet> {
     HintTargetSet::decode(&mut Reader::new(entries.value(kind::HINT_TARGETS)?)).ok()
 }
@@ -232,7 +235,9 @@ pub(super) fn is_lazy(kind: u8, old: &[u8], new: &[u8]) -> bool {
     }
 }
 
-/// Whether a change to this kind of entry is piggybacked on every message for a while, to spread it faster.
+/// Whether a change to this kind of entry must spread quickly. A node that learns of such a change advertises
+/// it in every exchange that it starts during the next [`PIGGYBACK_ROUNDS`](super::PIGGYBACK_ROUNDS) gossip
+/// rounds.
 pub(super) fn is_urgent(kind: u8) -> bool {
     !matches!(kind, kind::LOAD | kind::OLDEST_HINT | kind::RETENTION_FLOOR | kind::TOPOLOGY)
 }
@@ -299,8 +304,8 @@ fn read_expiry_votes(reader: &mut Reader<'_>) -> Result<Vec<ExpiryVote>, Malform
     })
 }
 
-/// Offset of the detailed counters in a progress entry. The fields that other nodes wait for, and the
-/// percentage, precede it.
+/// Offset of the detailed counters in a progress entry. The fields before this offset are published as soon
+/// as they change: the percentage, and the fields that other nodes wait for (completion, epoch and fence).
 const PROGRESS_COUNTERS_OFFSET: usize = 18;
 
 fn progress(reader: &mut Reader<'_>) -> Result<TransitionProgress, Malformed> {

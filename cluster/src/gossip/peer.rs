@@ -1,4 +1,5 @@
-//! The local view of one member: its heartbeat, entries and liveness.
+//! The local view of one member: its heartbeat, its entries (the versioned items of state that it publishes)
+//! and its liveness.
 
 use super::api::{DownCause, GossipSettings, Liveness, PeerView};
 use super::entry::GossipEntries;
@@ -9,11 +10,11 @@ use super::phi::ArrivalWindow;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// A heartbeat, which its node advances once per round. Later heartbeats compare as greater.
+/// A heartbeat, which a node advances once per gossip round. Later heartbeats compare as greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Heartbeat {
     pub incarnation: u64,
-    /// The number of rounds in that incarnation.
+    /// The number of rounds that the node has run in this incarnation.
     pub counter: u64,
 }
 
@@ -31,15 +32,16 @@ pub(super) struct Peer {
     pub(super) id: NodeId,
     /// The default value until a heartbeat has arrived.
     pub(super) heartbeat: Heartbeat,
-    /// The entries of the heartbeat's incarnation.
+    /// The entries that the member has published in the incarnation that `heartbeat` names.
     pub(super) entries: GossipEntries,
     arrivals: ArrivalWindow,
     pub(super) liveness: Liveness,
+    /// Whether the member has reported that its disk is full.
     is_full: bool,
     /// The nodes for which the member holds hints.
     hint_targets: HintTargetSet,
-    /// Whether another node has relayed a new heartbeat of this member while it was not up. A second one
-    /// marks it up.
+    /// Whether another node has relayed a new heartbeat of this member while the member was not up. A second
+    /// relayed heartbeat marks the member up.
     has_relayed_heartbeat: bool,
 }
 
@@ -62,13 +64,13 @@ impl Peer {
         Digest { id: self.id, heartbeat: self.heartbeat, version: self.entries.version() }
     }
 
-    /// The incarnation and version up to which its entries are known.
+    /// The member's incarnation, and the version up to which this node has the member's entries.
     pub(super) fn known_version(&self) -> (u64, u64) {
         (self.heartbeat.incarnation, self.entries.version())
     }
 
-    /// Records a heartbeat, received from the member itself (`is_direct`) or relayed. Returns whether it
-    /// marked the member up.
+    /// Records a heartbeat, received from the member itself (`is_direct`) or relayed. Returns whether the
+    /// member has just been marked up.
     ///
     /// A relayed heartbeat that is new to this node may still be old: it may be the last one of a member that
     /// died while this node was down or partitioned. It therefore takes two relayed heartbeats to mark a
@@ -108,10 +110,10 @@ impl Peer {
         is_up
     }
 
-    /// Merges a delta. Returns whether it contains an update to piggyback.
+    /// Merges the entries in `delta`. Returns whether they contain an [urgent](node_state::is_urgent) update.
     pub(super) fn apply_delta(&mut self, delta: &Delta) -> bool {
-        // Ignore a delta that would leave a gap, because the missing versions would then count as known. The
-        // next exchange transfers them all.
+        // Ignore a delta that starts after a version that this node has not reached, because the versions in
+        // between would then count as known. The next exchange transfers all missing entries.
         let is_contiguous =
             delta.incarnation == self.heartbeat.incarnation && delta.after_version <= self.entries.version();
         is_contiguous && self.entries.merge(&delta.entries)

@@ -1,29 +1,32 @@
 //! The phi accrual failure detector, which turns a peer's silence into a suspicion level.
 //!
-//! Source: Hayashibara, Défago, Yared and Katayama, "The φ accrual failure detector" (SRDS 2004), in the form
-//! of Apache Cassandra's `FailureDetector` and `ArrivalWindow`. The gaps between heartbeats are assumed to be
-//! exponentially distributed, where the paper assumes a normal distribution. The probability of a gap of at
-//! least `elapsed` is then e^(−elapsed / mean), and
+//! Source: Hayashibara, Défago, Yared and Katayama, "The φ accrual failure detector" (SRDS 2004), as
+//! implemented in Apache Cassandra's `FailureDetector` and `ArrivalWindow`. The gaps between heartbeats are
+//! assumed to be exponentially distributed, whereas the paper assumes a normal distribution. The probability
+//! of a gap of at least `elapsed` is then e^(−elapsed / mean), and
 //!
 //! ```text
 //! phi = −log10 of that probability = elapsed / mean · log10(e) = 0.4343 · elapsed / mean
 //! ```
 //!
-//! A threshold of 8 thus corresponds to a silence of 18.4 mean gaps. Differences from Cassandra:
+//! A threshold of 8 thus corresponds to a silence of 18.4 times the mean gap. The mean is computed over a
+//! *window* of recent gaps. Differences from Cassandra:
 //!
 //! - The window holds the last 50 to 100 gaps instead of the last 1,000. It has two halves, and the older is
-//!   dropped when the newer is full. This needs two sums instead of a ring buffer, which matters with 10,000
-//!   peers.
+//!   dropped when the newer is full. Each half stores only the count and sum of its gaps. With 10,000 peers,
+//!   that takes far less memory than a ring buffer per peer.
 //! - Gaps are capped at [`GAP_INTERVALS_MAX`] gossip intervals. Cassandra discards gaps of more than two
 //!   intervals, which underestimates the mean wherever heartbeats are regularly slower than that: on lossy
 //!   networks and in large clusters.
 //! - The mean is at least one gossip interval. Heartbeats are not generated faster than that, so a smaller
-//!   mean reflects network bursts, not the peer.
-//! - Gaps caused by a local pause or by the peer's downtime are not recorded.
-//! - Silence is measured from the end of the last local pause at the earliest: see [`ArrivalWindow::phi`].
+//!   mean would only mean that the network has delivered heartbeats in bursts.
+//! - Gaps caused by a *local pause* (a pause of this node's process) or by the peer's downtime are not
+//!   recorded.
+//! - If a local pause has ended since the peer's last sign of life, silence is measured from the end of that
+//!   pause: see [`ArrivalWindow::phi`].
 //!
-//! As in Cassandra, the window starts with a synthetic gap. It is two gossip intervals, to err on the long
-//! side.
+//! As in Cassandra, the window starts with a synthetic gap. That gap is two gossip intervals, which is
+//! deliberately long, so that a new peer is not marked down too early.
 
 use std::f64::consts::LOG10_E;
 
@@ -41,7 +44,7 @@ pub const GAP_INTERVALS_MAX: u64 = 10;
 pub struct ArrivalWindow {
     /// When the last heartbeat arrived.
     arrived_at: MonoMicros,
-    /// When the last sign of life arrived: a heartbeat or direct evidence.
+    /// When the last sign of life arrived: a heartbeat, or any other message from the peer.
     last_contact_at: MonoMicros,
     older: HalfWindow,
     newer: HalfWindow,
@@ -100,8 +103,8 @@ impl ArrivalWindow {
 
     /// The suspicion level at `now`: 0 just after a sign of life, then rising without bound.
     ///
-    /// Silence is measured from `resumed_at` at the earliest. That is the end of this process's last pause,
-    /// during which it could receive nothing.
+    /// Silence is measured from the last sign of life or from `resumed_at`, whichever is later. `resumed_at`
+    /// is the end of this process's last pause, during which the process could receive nothing.
     pub fn phi(&self, now: MonoMicros, resumed_at: MonoMicros, interval_ms: u64) -> f64 {
         let elapsed_ms = now.since(self.last_contact_at.max(resumed_at)).as_secs_f64() * 1_000.0;
         LOG10_E * elapsed_ms / self.mean_ms(interval_ms)
@@ -139,7 +142,8 @@ mod tests {
 
     #[test]
     fn phi_matches_cassandras_formula() {
-        // (gap, silence, phi). A hundred gaps push the synthetic first one out of the window.
+        // Each row is (gap in ms, silence in ms, expected phi). The gap is recorded a hundred times, which
+        // pushes the synthetic first gap out of the window.
         let table = [
             (1_000, 0, 0.0),
             (1_000, 2_000, 0.868_6),
@@ -207,7 +211,7 @@ mod tests {
         arrivals.record_contact(last);
         assert!(
             is_close(arrivals.phi(last.plus_millis(2_000), NEVER_PAUSED, 1_000), 0.0),
-            "old evidence changes nothing"
+            "a contact that is older than the last heartbeat changes nothing"
         );
     }
 

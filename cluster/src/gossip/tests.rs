@@ -63,7 +63,7 @@ fn node(raw_id: u64, incarnation: u64, topology: &Topology, now: MonoMicros) -> 
     Gossip::new(options, topology, now)
 }
 
-/// Nodes 1 to `count` of one cluster.
+/// Nodes 1 to `count` of one cluster. Node 1 is at index 0.
 fn nodes(count: u64) -> Vec<Gossip> {
     let topology = topology(1..=count);
     (1..=count).map(|raw_id| node(raw_id, 1, &topology, START)).collect()
@@ -117,7 +117,8 @@ fn deliver(
     (messages.pop().map(|(_, message)| message), others)
 }
 
-/// Runs a complete exchange from `nodes[from]` to `nodes[to]`, and returns the effects at both.
+/// Runs a complete exchange from `nodes[from]` to `nodes[to]`, and returns the effects at the initiator and
+/// those at the responder.
 fn exchange(
     nodes: &mut [Gossip],
     from: usize,
@@ -136,7 +137,8 @@ fn exchange(
     (effects_a, effects_b)
 }
 
-/// Sends one heartbeat per second from `nodes[from]` to `nodes[to]` only, until `until_ms`.
+/// Sends one heartbeat per second from `nodes[from]` to `nodes[to]`, and to no other node, from `from_ms`
+/// until `until_ms`. Returns the effects at `nodes[to]`.
 fn send_heartbeats(
     nodes: &mut [Gossip],
     from: usize,
@@ -153,7 +155,8 @@ fn send_heartbeats(
     effects
 }
 
-/// Ticks `gossip` in isolation until `until_ms`. Returns the effects other than messages, with their times.
+/// Ticks `gossip` once per second until `until_ms`, without delivering any messages. Returns the effects
+/// other than messages, with their times.
 fn tick_in_isolation(gossip: &mut Gossip, from_ms: u64, until_ms: u64) -> Vec<(u64, GossipEffect)> {
     let mut timed_effects = Vec::new();
     for ms in (from_ms..=until_ms).step_by(1_000) {
@@ -238,14 +241,14 @@ fn a_silent_peer_is_marked_down_and_its_next_heartbeat_marks_it_up() {
     let [(ms, GossipEffect::Down { peer, cause: DownCause::Silence { phi } })] = down_effects[..] else {
         panic!("{down_effects:?}")
     };
-    // The mean gap is one second, and phi reaches 8 after 18.4 of them.
+    // The mean gap between heartbeats is one second, so phi reaches 8 after 18.4 seconds of silence.
     assert_eq!((peer, ms), (id(2), 139_000));
     assert!(phi > 8.0 && phi < 8.6, "{phi}");
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Down);
     nodes[1].tick(at(160_000), &mut Vec::new());
     let (_, effects_a) = exchange(&mut nodes, 1, 0, at(160_000));
     assert_eq!(effects_a, [GossipEffect::Up { peer: id(2) }]);
-    // The outage is not sampled, so the next silence is detected just as quickly.
+    // The outage is not included in the mean gap, so the next silence is detected just as quickly.
     let down_effects = tick_in_isolation(&mut nodes[0], 161_000, 200_000);
     assert!(matches!(down_effects[..], [(179_000, GossipEffect::Down { .. })]), "{down_effects:?}");
 }
@@ -326,7 +329,7 @@ fn a_pause_is_detected_when_a_message_arrives_before_the_tick() {
     send_heartbeats(&mut nodes, 1, 0, 0, 120_000);
     nodes[1].tick(at(180_000), &mut Vec::new());
     exchange(&mut nodes, 1, 0, at(180_000));
-    // The one-minute pause is not sampled as a gap between node 2's heartbeats.
+    // The one-minute pause is not recorded as a gap between node 2's heartbeats.
     let down_effects = tick_in_isolation(&mut nodes[0], 180_000, 220_000);
     assert!(matches!(down_effects[..], [(199_000, GossipEffect::Down { .. })]), "{down_effects:?}");
 }
@@ -386,7 +389,7 @@ fn a_node_that_announces_shutdown_is_down_until_it_restarts() {
     nodes[1].set_node_state(START, NodeState { is_stopping: true, ..node_state(2) });
     let (_, effects_a) = exchange(&mut nodes, 1, 0, START);
     assert_eq!(effects_a, [GossipEffect::Down { peer: id(2), cause: DownCause::Stopping }]);
-    assert_eq!(send_heartbeats(&mut nodes, 1, 0, 1_000, 10_000), [], "its last heartbeats do not mark it up");
+    assert_eq!(send_heartbeats(&mut nodes, 1, 0, 1_000, 10_000), [], "later heartbeats do not mark it up");
     nodes[1] = node(2, 2, &topology(1..=2), at(11_000));
     let (_, effects_a) = exchange(&mut nodes, 1, 0, at(11_000));
     assert_eq!(effects_a, [GossipEffect::Up { peer: id(2) }]);
@@ -441,7 +444,7 @@ fn the_topology_is_sent_to_peers_whose_topology_differs_and_is_not_newer() {
     let (effects_a, effects_b) = exchange(&mut nodes, 0, 1, START);
     assert!(effects_a.contains(&GossipEffect::SendTopology { to: id(2) }));
     assert!(!effects_b.iter().any(|effect| matches!(effect, GossipEffect::SendTopology { .. })));
-    // It is sent at most once per peer per round, and to at most three peers.
+    // In one round, the topology is sent to at most three peers, and at most once to each.
     for peer in 1..6 {
         exchange(&mut nodes, peer, 0, START);
         exchange(&mut nodes, peer, 0, START);
@@ -486,7 +489,7 @@ fn a_process_that_raises_its_incarnation_is_accepted_again() {
     tick(&mut nodes, 0, at(1_000));
     exchange(&mut nodes, 0, 1, START);
     assert_eq!(known_incarnation(&nodes), 7);
-    assert!(nodes[1].peer(id(1), START).unwrap().node_state.is_some(), "its state has arrived too");
+    assert!(nodes[1].peer(id(1), START).unwrap().node_state.is_some(), "node 1's state has arrived too");
 }
 
 #[test]
@@ -529,7 +532,7 @@ fn a_round_contacts_three_live_peers_and_sometimes_a_down_peer() {
         rounds += 1;
     }
     assert_eq!(live, 3 * rounds);
-    // With three peers down and eight up, the probability is 3 / 9.
+    // With three peers down and eight up, a round contacts a down peer with a probability of 3 / (8 + 1).
     assert!((600..740).contains(&down), "{down} of {rounds}");
 }
 
@@ -546,7 +549,7 @@ fn seeds_are_contacted_even_if_not_in_the_topology() {
     let contacted = (0..1_000u64)
         .map(|round| tick(&mut nodes, 0, at(round * 1_000)).0)
         .filter(|messages| messages.iter().any(|(to, _)| *to == id(99)));
-    // The probability is one seed in seven peers.
+    // With one seed and seven peers, a round contacts the seed with a probability of 1 / 7.
     let contacted = contacted.count();
     assert!((100..190).contains(&contacted), "{contacted}");
 }

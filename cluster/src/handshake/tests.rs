@@ -21,14 +21,15 @@ fn secret(text: &str) -> ClusterSecret {
     ClusterSecret(text.as_bytes().to_vec())
 }
 
-/// The latest incarnation of `node` that each side knows.
+/// The incarnation of `node` that its peer claims to have seen last.
 fn known_incarnation(node: NodeId) -> u64 {
     node.0 * 7
 }
 
 type Outcome = Result<AuthenticatedPeer, HandshakeError>;
 
-/// Runs a handshake, delivering `read_size` bytes at a time. Returns the dialer's and the acceptor's outcome.
+/// Runs a handshake, delivering `read_size` bytes at a time. Returns the outcomes at the dialer, which opens
+/// the connection, and at the acceptor.
 fn run(
     dialer: (&NodeIdentity, &ClusterSecret),
     acceptor: (&NodeIdentity, &ClusterSecret),
@@ -72,7 +73,8 @@ fn run_with(
             dialer_outcome = step(&mut dialer_side, &mut to_dialer, &mut dialer_inbox, &mut to_acceptor);
         }
     }
-    // A side that receives nothing more would see the connection close.
+    // A side that is still waiting for a message would see a real connection close. Report that as
+    // `Malformed`.
     (
         dialer_outcome.unwrap_or(Err(HandshakeError::Malformed)),
         acceptor_outcome.unwrap_or(Err(HandshakeError::Malformed)),
@@ -199,7 +201,7 @@ fn a_rejected_dialer_learns_that_its_id_is_in_use() {
     let (dialer, _) =
         run_with((&node_one, &shared_secret), (&node_two, &shared_secret), 100, Handshake::reject);
     assert_eq!(dialer, Err(HandshakeError::IdInUse { id: NodeId(1) }));
-    // TAKEN is valid only with a proof of the secret.
+    // The rejection (a TAKEN message) is valid only if it proves that the acceptor knows the secret.
     let (dialer, _) = run_with((&node_one, &shared_secret), (&node_two, &shared_secret), 100, |_, out| {
         put_message(TAKEN, &[0; 32], out);
     });
@@ -210,7 +212,7 @@ fn a_rejected_dialer_learns_that_its_id_is_in_use() {
 fn a_client_port_is_recognized_by_its_error_reply() {
     let mut hello = Vec::new();
     let mut dialer = Handshake::dial(&identity(1), 0, &secret("s"), [3; 32], &mut hello);
-    // Redis and Gyre reply to a client after each complete line.
+    // On a client port, Redis and Gyre reply as soon as a line is complete, so HELLO must begin with one.
     assert!(hello.starts_with(b"GYRE\n"));
     let response = dialer.receive(b"-ERR unknown command", &known_incarnation, &mut Vec::new());
     assert_eq!(response, Err(HandshakeError::ClientPort));

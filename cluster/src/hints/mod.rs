@@ -1,25 +1,30 @@
 //! Hinted handoff (Dynamo, section 4.6): schedules and rate-limits the delivery of missed writes.
 //!
-//! The store keeps hints as a set of keys per target ([`gyre_storage::Hint`]). Each node runs one
+//! A hint's *target* is the node that missed the write, and to *replay* a hint is to send the key's record to
+//! the target. The store keeps hints as a set of keys per target ([`gyre_storage::Hint`]). Each node runs one
 //! [`HintedHandoff`], which pages through the keys of every live target and has the coordinator send each
-//! key's newest record ([`replay`](crate::coordinator::Coordinator::replay)). Only after the target
-//! acknowledges does it delete the hint (unless the target missed a newer row in the meantime) and, if this
-//! node was only a fallback, the rows.
+//! key's newest record ([`replay`](crate::coordinator::Coordinator::replay)). A hint is deleted only after
+//! the target has acknowledged the record, and only if the target has not missed a newer row in the meantime.
+//! If this node was only a fallback for the key, its copy of the rows is then deleted too.
 //!
-//! A coordinator requests further hints for replicas that have not replied by its timeout. Rows held as a
-//! fallback are therefore replayed only after they have *settled*, when no such request can still arrive:
-//! replay deletes the rows, and a later hint would refer to nothing. Settling is measured by the hints'
-//! sequence numbers, not by clocks.
+//! If a replica has not acknowledged a write by the timeout, the write's coordinator asks a node that has the
+//! row to store a hint for that replica. A fallback must still have the row when such a late request arrives,
+//! or the new hint would refer to nothing. It therefore replays a hint only after the hint has *settled*,
+//! that is, has existed for so long that no such request can still arrive. A hint's age is derived from its
+//! sequence number, not from its timestamp: this node notes periodically which sequence number the store has
+//! reached.
 //!
-//! Targets are replayed concurrently, each with a bounded number of records in flight. A token bucket limits
-//! their combined rate, so replay takes a known share of both nodes and of the network, whatever the backlog.
-//! Since all members may hold hints for the same target, each target gets at most the rate divided by the
-//! number of other members (Cassandra divides its throttle in the same way). Failures cause exponential
-//! backoff. No replay state is persisted: a restarted node pages through the remaining hints.
+//! Hints are replayed to all targets concurrently, with a bounded number of records in flight to each. A
+//! token bucket limits the combined rate, so that the load on this node, the targets and the network is
+//! predictable, however large the backlog is. Since all members may hold hints for the same target, this node
+//! sends to each target at no more than the configured rate divided by the number of other members (Cassandra
+//! divides its throttle in the same way). Failures cause exponential backoff. No replay state is persisted: a
+//! restarted node pages through the remaining hints.
 //!
 //! This is a state machine. The shell calls [`step`](HintedHandoff::step) periodically (see
-//! [`next_step_delay`](HintedHandoff::next_step_delay)) and after each result, and performs the effects. The
-//! documentation of each effect that has a result names the method that takes it.
+//! [`next_step_delay`](HintedHandoff::next_step_delay)) and after each result, and performs the effects. If
+//! an effect has a result, the effect's documentation names the method to which the shell must pass that
+//! result.
 
 mod target;
 #[cfg(test)]
@@ -37,10 +42,11 @@ use crate::ring::Ring;
 use crate::time::{MonoMicros, Now};
 use target::Target;
 
-/// Default replay rate in keys per second, both from one node to all targets and from all nodes to one
-/// target. In a benchmark with five nodes on two cores, replaying 8,000 keys per second to one of them cost a
-/// quarter of the throughput, so 2,000 costs about a sixteenth. A three-hour outage at 500 distinct keys per
-/// second is replayed within 45 minutes.
+/// Default replay rate in keys per second, which limits both what one node sends to all targets and what one
+/// target receives from all nodes. In a benchmark with five nodes on two cores, replaying 8,000 keys per
+/// second to one of them reduced client throughput by a quarter, so the default should reduce it by about a
+/// sixteenth. If 500 distinct keys per second are written during a three-hour outage, their replay takes 45
+/// minutes.
 pub const REPLAY_RATE_DEFAULT: u32 = 2_000;
 /// Default hint window: how long a node may be down before hints are no longer stored for it.
 pub const HINT_WINDOW_DEFAULT: Duration = Duration::from_secs(3 * 3600);
@@ -50,16 +56,19 @@ const PAGE_HINTS: usize = 256;
 const DROP_BATCH: usize = 64;
 /// The token bucket's capacity is `rate / BURST_DIVISOR` keys, which limits the burst after a pause.
 const BURST_DIVISOR: u64 = 10;
-/// Hints examined per step of an expiry pass.
+/// Hints examined per step of an *expiry pass*, a scan that deletes obsolete hints
+/// ([`ReplayEffect::Expire`]).
 const EXPIRY_STEP_HINTS: usize = 1_000;
-/// Default delay before rows held as a fallback are replayed: twice the default request timeout.
+/// Default delay before a node replays the rows that it holds as a fallback: twice the default request
+/// timeout.
 pub const SETTLE_DELAY_DEFAULT: Duration = Duration::from_secs(10);
 /// How often the hint sequence number is sampled during that delay.
 const SETTLE_SAMPLES: u32 = 8;
 /// Minimum pause between expiry passes.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(30);
-/// Step interval with and without hints to replay.
+/// The interval between steps while there are hints to replay or an expiry pass is running.
 const STEP_INTERVAL_BUSY: Duration = Duration::from_millis(20);
+/// The interval between steps at all other times.
 const STEP_INTERVAL_IDLE: Duration = Duration::from_millis(500);
 /// The cost of one key in the token bucket. At a rate of one key per second, the bucket gains one unit per
 /// microsecond.
@@ -72,12 +81,14 @@ pub struct ReplayConfig {
     pub node: NodeId,
     /// The actor ID for this node's counter cells.
     pub actor: u64,
-    /// Keys per second, both from this node to all targets and from all nodes to one target; at least 1.
+    /// Maximum keys per second, at least 1. It limits both what this node sends to all targets and what one
+    /// target receives from all nodes.
     pub rate: u32,
     /// How long a node may be down before hints are no longer stored for it. Older hints are dropped.
     pub window: Duration,
-    /// Delay before rows held as a fallback are replayed. Must cover the coordinator's timeout for an
-    /// unresponsive replica, plus the transit time of the hint request.
+    /// Delay before this node replays the rows that it holds as a fallback. It must be at least the time that
+    /// a coordinator waits for an unresponsive replica, plus the transit time of the coordinator's request to
+    /// store a hint for that replica.
     pub settle_delay: Duration,
 }
 
@@ -95,7 +106,7 @@ impl ReplayConfig {
 pub struct DeliveredHint {
     /// The hint.
     pub hint: Hint,
-    /// Rows to delete locally after the hint, because this node is not a replica of the key.
+    /// Rows to delete from this node once the hint is deleted, because this node is not a replica of the key.
     pub to_delete: Option<Record>,
 }
 
@@ -184,7 +195,7 @@ pub struct HintedHandoff {
     targets: BTreeMap<NodeId, Target>,
     /// The target served last, for round-robin.
     last_served: NodeId,
-    /// Bucket level; one key costs [`TOKENS_PER_KEY`].
+    /// The number of tokens in the bucket that all targets share; one key costs [`TOKENS_PER_KEY`].
     tokens: u64,
     refilled_at: MonoMicros,
     started_at: MonoMicros,
@@ -288,8 +299,8 @@ impl HintedHandoff {
         self.target(target).on_page(now, hints, PAGE_HINTS);
     }
 
-    /// Handles the result of a replay. `record` is the record that `target` acknowledged, or `None` if it did
-    /// not.
+    /// Handles the result of a replay. `record` is the record that `target` acknowledged, or `None` if no
+    /// acknowledgment arrived.
     pub fn on_response(&mut self, now: MonoMicros, target: NodeId, hint: Hint, record: Option<Record>) {
         let replayed = record.map(|record| {
             let to_delete = self.may_delete(&hint, &record).then_some(record);
@@ -333,8 +344,9 @@ impl HintedHandoff {
         stats.iter().map(status).collect()
     }
 
-    /// Whether the record may be deleted: this node was only a fallback, and has no counter or sibling cell
-    /// in it.
+    /// Whether this node may delete its copy of `record`. It may if it was only a fallback for the key, and
+    /// has written no counter or sibling cell of the record. The next write to such a cell is computed from
+    /// the local copy.
     fn may_delete(&self, hint: &Hint, record: &Record) -> bool {
         let (node, actor) = (self.config.node, self.config.actor);
         let is_fallback = !self.ring.members().is_empty() && !self.ring.is_replica(node, hint.key().slot());
@@ -342,7 +354,7 @@ impl HintedHandoff {
     }
 
     /// Samples the hint sequence number periodically, and advances `settled_below` to the newest sample that
-    /// is old enough.
+    /// is at least `settle_delay` old.
     fn sample_sequence(&mut self, now: MonoMicros, stats: &[HintStats]) {
         let Some(sequence) = stats.iter().map(|target_stats| target_stats.next_sequence).max() else {
             return;
@@ -401,8 +413,8 @@ impl HintedHandoff {
         }
     }
 
-    /// Deletes hints that are too old, or whose target no longer owns any slot. Anti-entropy brings the
-    /// current owners up to date.
+    /// Deletes hints that are too old, or whose target no longer owns any slot. Anti-entropy then delivers
+    /// the missed rows to the current replicas.
     fn expire(&mut self, now: Now, stats: &[HintStats], effects: &mut Vec<ReplayEffect>) {
         let has_left = |target_stats: &&HintStats| {
             !self.ring.members().is_empty() && !self.ring.contains(NodeId(target_stats.target))

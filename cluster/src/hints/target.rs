@@ -1,4 +1,6 @@
-//! The hint replay state of one target node.
+//! The state of hint replay for one *target*, a node that has missed writes. Its hints are read from the
+//! store one page at a time. For each hint, the key's record is sent to the target (*replayed*), and the hint
+//! is deleted once the target has acknowledged the record.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,9 +16,9 @@ const IN_FLIGHT_MAX: usize = 32;
 /// Backoff after a target's first failure; it doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Delay before skipped hints are retried.
+/// Delay before retrying hints that [`Target::next_hint`] has skipped because they may not be replayed yet.
 const SKIPPED_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The window over which the rate is measured.
+/// The period over which the replay rate is measured.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
 /// The state of one target.
@@ -24,20 +26,25 @@ const RATE_WINDOW: Duration = Duration::from_secs(1);
 pub(super) struct Target {
     is_up: bool,
     down_since: MonoMicros,
-    /// Whether the store has stopped keeping hints for this target.
+    /// Whether the target has been down for longer than the hint window, so that no new hints are stored for
+    /// it.
     is_past_hint_window: bool,
-    /// Number of hints in the store.
+    /// Number of keys for which the store has a hint for this target.
     keys: u64,
+    /// The hints of the current page that have not been replayed yet.
     queue: VecDeque<Hint>,
-    /// Cursors of the queued page and of the next page. A page starts after the hint in its cursor.
+    /// The hint after which the current page starts; `None` for the first page.
     page_cursor: Option<Hint>,
+    /// The hint after which the next page starts.
     next_page_cursor: Option<Hint>,
+    /// Whether a page is being read.
     is_reading: bool,
     in_flight: usize,
-    /// Level of this target's own token bucket.
+    /// The number of tokens in the token bucket that limits the replay rate to this target.
     tokens: u64,
     /// Acknowledged hints that have yet to be deleted.
     acknowledged: Vec<DeliveredHint>,
+    /// Whether a batch of acknowledged hints is being deleted.
     is_dropping: bool,
     paused_until: MonoMicros,
     failures: u32,
@@ -125,7 +132,8 @@ impl Target {
         }
     }
 
-    /// Stops or resumes storing hints, according to the hint window.
+    /// Stops storing hints once the target has been down for `window` (the hint window), and resumes when the
+    /// target is up again.
     pub(super) fn enforce_hint_window(
         &mut self,
         now: MonoMicros,
@@ -144,7 +152,7 @@ impl Target {
         }
     }
 
-    /// Adds `gained` tokens, up to a level of `capacity`.
+    /// Adds `gained` tokens to the bucket, which holds at most `capacity` tokens.
     pub(super) fn refill(&mut self, gained: u64, capacity: u64) {
         self.tokens = self.tokens.saturating_add(gained).min(capacity);
     }
@@ -153,7 +161,8 @@ impl Target {
         self.is_up && now >= self.paused_until
     }
 
-    /// Requests the next page once the current one is fully acknowledged and deleted.
+    /// Requests the next page once all hints of the current page have been processed, and the acknowledged
+    /// ones have been deleted.
     pub(super) fn request_next_page(
         &mut self,
         now: MonoMicros,
@@ -173,7 +182,7 @@ impl Target {
     pub(super) fn on_page(&mut self, now: MonoMicros, hints: Option<Vec<Hint>>, limit: usize) {
         self.is_reading = false;
         let Some(hints) = hints else { return self.back_off(now) };
-        // Hints inserted behind the cursor in the meantime are found by the next pass.
+        // Hints inserted behind the cursor in the meantime are found by the next pass over all pages.
         self.next_page_cursor = hints.last().filter(|_| hints.len() >= limit).cloned();
         if hints.is_empty() && self.page_cursor.is_none() {
             self.paused_until = now + BACKOFF_MIN;
@@ -215,7 +224,8 @@ impl Target {
         }
     }
 
-    /// Requests deletion of the acknowledged hints once there are `batch_size`, or at the end of a page.
+    /// Requests deletion of the acknowledged hints once `batch_size` of them have accumulated, or at the end
+    /// of a page.
     pub(super) fn request_deletion(
         &mut self,
         node: NodeId,
@@ -240,7 +250,7 @@ impl Target {
     /// Backs off after a failure. The page is then read again, without the hints that were acknowledged.
     fn back_off(&mut self, now: MonoMicros) {
         let backoff = BACKOFF_MIN.saturating_mul(1 << self.failures.min(10)).min(BACKOFF_MAX);
-        // Only the first failure of a burst counts.
+        // Requests that were in flight together often fail together. Count only the first of those failures.
         if now >= self.paused_until {
             self.failures = self.failures.saturating_add(1);
             self.paused_until = now + backoff;

@@ -1,4 +1,5 @@
-//! Tests of hint replay against an in-memory store, with targets that reply, lag or fail.
+//! Tests of hint replay (the delivery of missed writes) against an in-memory store. The *targets*, the nodes
+//! that missed the writes, reply promptly, reply late or fail.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -226,7 +227,7 @@ fn the_rate_limit_applies_in_total_and_per_target() {
     }
     let status = world.handoff.status(world.now, &world.store.hint_stats());
     assert!(status.iter().all(|target| (100..=150).contains(&target.rate)), "{status:?}");
-    // In a cluster of three, the other two members split the node's rate.
+    // In a cluster of three, each of the two targets gets half of the rate, so together they use all of it.
     world.handoff.set_ring(ring(3));
     let before: usize = world.received.values().map(BTreeMap::len).sum();
     world.run(200);
@@ -303,7 +304,8 @@ fn fallback_rows_are_deleted_after_delivery_and_replica_rows_stay() {
     assert_eq!(world.store.hint_counts().handed_off, 1);
 }
 
-/// A coordinator may still request a hint for the row, on behalf of an unresponsive replica.
+/// A fallback deletes a row after replaying it. It must first wait for the settle delay, because until then
+/// the write's coordinator may still ask it to store a hint for another replica that has not responded.
 #[test]
 fn fallback_rows_are_replayed_only_after_the_settle_delay() {
     let mut world = World::with_settle_delay(8, Duration::from_secs(10));
@@ -316,11 +318,11 @@ fn fallback_rows_are_replayed_only_after_the_settle_delay() {
     assert_eq!(
         world.received[&NodeId(2)].keys().collect::<Vec<_>>(),
         [owned_key.as_bytes()],
-        "rows of its own slots have no delay"
+        "a row of which this node is a replica is replayed without delay"
     );
     world.write(&fallback[1], 2, &[NodeId(2)]);
     world.run(500);
-    assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1), "the first has settled");
+    assert_eq!((world.received[&NodeId(2)].len(), world.pending_hints()), (2, 1), "fallback[1] is too new");
     // The hint is stored again, which restarts its delay.
     world.write(&fallback[1], 1, &[NodeId(2)]);
     world.run(800);
@@ -420,7 +422,7 @@ fn a_flapping_link_causes_exponential_backoff() {
         world.handoff.peer_down(world.now.mono, target);
         world.wait(1_000);
     }
-    assert_eq!(attempts, [1, 2, 4, 8, 16, 32, 64], "1 s, doubled up to a minute");
+    assert_eq!(attempts, [1, 2, 4, 8, 16, 32, 64], "the backoff starts at 1 s and doubles each time");
     world.handoff.peer_up(target);
     for _ in 0..10 {
         world.step();

@@ -236,8 +236,8 @@ impl<'a> Reader<'a> {
                 (Cell::Patch, Body::Value(patch))
             }
             string_flags => {
-                // The rotation leaves any other flag above the two bits of the string encoding, which yields
-                // an invalid code.
+                // The rotation moves the two bits of the string encoding to the lowest positions. Any
+                // unexpected flag ends up in a higher bit and makes the code invalid, so the row is rejected.
                 let encoding = StringEncoding::from_code(
                     (string_flags & !flag::EXPIRY).rotate_right(flag::ENCODING_SHIFT),
                 );
@@ -311,7 +311,7 @@ impl<'a> Reader<'a> {
         Ok(counts)
     }
 
-    /// Reads change log entries up to the end of the message.
+    /// Reads the changed keys of a [`Message::Changes`], up to the end of the message.
     fn changes(&mut self) -> Result<KeyChanges, DecodeError> {
         let (next, is_known) = (self.u64()?, self.bool()?);
         let mut changes = Vec::new();
@@ -335,13 +335,14 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Reads keys up to the end of the message. Each consumes input, which bounds the allocation.
+    /// Reads keys up to the end of the message. Each key consumes input bytes, so the size of the message
+    /// bounds the allocation.
     fn live_keys(&mut self) -> Result<Vec<LiveKey>, DecodeError> {
         let mut keys = Vec::new();
         while !self.bytes.is_empty() {
             let (name, digest) = (self.length_prefixed()?.to_vec(), self.u64()?);
             let expiry = self.option()?.map(UnixMillis);
-            // `ElementKind::Metadata` is not a collection kind, and encodes `None`.
+            // `ElementKind::Metadata` is not a type of collection, so its code is used for `None` (a string).
             let kind = ElementKind::from_code(self.u8()?).filter(|kind| *kind != ElementKind::Metadata);
             keys.push(LiveKey { name, digest, expiry, kind });
         }

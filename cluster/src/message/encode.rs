@@ -1,4 +1,5 @@
-//! Message encoding.
+//! Message encoding. A message is encoded as a *head*, which holds its small fields, followed by a *tail*,
+//! its potentially large part, which a sender can transmit without copying it.
 
 use gyre_storage::{
     Body, Cell, KeyChange, KeyCount, KeyRef, LiveKey, Projection, Row, StringEncoding, Version,
@@ -309,7 +310,9 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Lengths fit in 30 bits, because `proto-max-bulk-len` limits keys to far less.
+/// The length of `bytes`, for a length field. [`put_key`] uses the two highest bits of that field as flags.
+/// They are free because the length of a key is [limited](crate::rmw::limits::KEY_BYTES_MAX) to far less than
+/// 2^30.
 fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }

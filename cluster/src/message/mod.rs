@@ -6,17 +6,19 @@
 //! that part without copying it: [`Message::encode_head`] writes everything before it, and [`Message::tail`]
 //! returns it.
 //!
+//! In the table, `[…]` is optional (or in only one message of a pair), `{…}` repeats, and `∣` means "or".
+//!
 //! | kind | message | fields |
 //! |---|---|---|
-//! | 1 | Apply | request, flags, key, version, [expiry], [count, hint targets], actor, base, sum ∣ value |
+//! | 1 | Apply | request, flags, key, version, [expiry], [count, hint targets], (actor, base, sum) ∣ (actor, base, siblings) ∣ value |
 //! | 2 | Applied | request |
 //! | 3, 4 | Read, Digest | request, level, key |
 //! | 5 | Found | request, record |
 //! | 6 | DigestReply | request, digest |
 //! | 7 | Repair | request, key, record |
 //! | 8 | Rmw | request, deadline, request time, former primary or 0, whether it may fail over, read level, write level and mode, key, RMW |
-//! | 9 | RmwResult | request, 0 ∣ 1 receipt, 0 reply ∣ 1 error |
-//! | 10 | Failed | request, reason, needed, alive or acked |
+//! | 9 | RmwResult | request, [receipt], reply ∣ error |
+//! | 10 | Failed | request, reason, replicas needed, replicas that are alive ∣ have acknowledged ∣ have free space |
 //! | 11 | Scan | request, database, from, end, keys_max, bytes_max |
 //! | 12 | Scanned | request, next, { key, digest, expiry, kind } |
 //! | 13 | Count | request, a bit for each slot |
@@ -25,36 +27,37 @@
 //! | 17, 18 | Flush, Flushed | request, [first database, last database, flush version] |
 //! | 19, 20 | Topology, Bootstrap | payload |
 //! | 21 | Ping | nonce |
-//! | 22 | Pong | nonce, then nothing or: wall clock u64, time: option of u64 |
+//! | 22 | Pong | nonce, [wall clock, [cluster time]] |
 //! | 23 | Gossip | payload |
 //! | 24 | StoreHint | target, version missed, key |
 //! | 25 | AntiEntropy | payload |
 //! | 27 | InProgress | request |
 //! | 28 | RoutingEpoch | epoch |
-//! | 29 | Superseded | request, whether by a read-modify-write 0 ∣ 1 |
-//! | 30 | Cas | request, request time, expected digest, mode 0 ∣ 1 ∣ 2, is strict 0 ∣ 1, then as Apply from the flags on |
+//! | 29 | Superseded | request, whether the newer write may be a read-modify-write |
+//! | 30 | Cas | request, request time, expected digest, mode, whether the quorum is strict, then the fields of Apply after its request |
 //! | 31 | Conflict | request |
 //! | 32 | CasPrepared | request, the replica's ID for the prepared row |
-//! | 33 | CasDecision | request, the ID from CasPrepared, commit 0 ∣ 1 |
+//! | 33 | CasDecision | request, the ID from CasPrepared, whether to commit |
 //! | 34 | Failover | key hash, request time |
 //! | 35 | Closing | |
 //! | 36 | ChangesRequest | request time, process, from |
-//! | 37 | Changes | request time, process, next, 0 ∣ 1, { database, key, version } |
+//! | 37 | Changes | request time, process, next, whether the changes are known, { database, key, version } |
 //! | 40 | TombstoneGc | payload |
 //! | 41 | RingPaxos | payload |
 //! | 42 | KeyUsage | { key hash, reads } |
 //! | 43, 44 | Prepare, Prepared | request, [the intent] |
 //! | 45 | Cancel | request, transaction |
-//! | 46 | Paxos | request, transaction, Paxos request, 0 ∣ 1 members |
+//! | 46 | Paxos | request, transaction, Paxos request, [members] |
 //! | 47 | Voted | request, Paxos reply |
 //! | 48 | Forget | transaction |
 //! | 50 | PubSub | request, payload |
 //! | 51 | RpcReply | request, reply |
 //! | 52 | RunTransaction | request, commands |
 //!
-//! A key is encoded as its database (1 byte), its length (4 bytes), its bytes and, for a projection, the
-//! requested element IDs. Kinds are never reused. During a rolling upgrade a node may receive unknown kinds,
-//! which [`DecodeError::UnknownKind`] distinguishes from corruption.
+//! A key is encoded as its database (1 byte), its length (4 bytes), its bytes and, if a read needs only some
+//! elements of a collection, the IDs of those elements. Kind numbers are never reused. During a rolling
+//! upgrade a node may receive unknown kinds, which [`DecodeError::UnknownKind`] distinguishes from
+//! corruption.
 //!
 //! The coordinator handles most messages. The others are handled by the *shell*, the I/O layer around it.
 
@@ -76,7 +79,7 @@ use crate::transaction::paxos::{PaxosReply, PaxosRequest};
 use crate::transaction::{TransactionId, TransactionMembers};
 
 /// Correlates a reply with its request. The sender chooses it, and it is opaque to the receiver.
-/// [`RequestId::NONE`] requests no reply.
+/// [`RequestId::NONE`] means that the sender wants no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RequestId(pub u64);
 
@@ -114,8 +117,8 @@ impl From<(Consistency, Consistency)> for Levels {
     }
 }
 
-/// The replicas to which a row is not sent. The node that stores the row also stores a hint for each. At most
-/// [`PREFERENCE_LIST_LEN_MAX`], usually none.
+/// The replicas to which a row is not sent, for example because they are down. The node that stores the row
+/// also stores a hint for each of them. There are at most [`PREFERENCE_LIST_LEN_MAX`], and usually none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HintTargets<'a>(&'a [[u8; 8]]);
 
@@ -148,8 +151,8 @@ impl<'a> HintTargets<'a> {
 pub enum CasMode {
     /// Store the row at once, because this replica and the primary form a majority.
     Store = 0,
-    /// Only prepare the row until a [`Message::CasDecision`] commits it. The reply is
-    /// [`Message::CasPrepared`].
+    /// Lock the key and hold the row, but store it only when a [`Message::CasDecision`] commits it. The reply
+    /// is [`Message::CasPrepared`].
     Prepare = 1,
     /// Like `Store`, for a row that is proposed again after an unknown outcome. The primary holds no lock, so
     /// the request may wait for any lock holder without risking deadlock.
@@ -161,12 +164,12 @@ pub enum CasMode {
 pub enum Reason {
     /// The replica's store failed.
     Storage,
-    /// The key is a large collection that is not in memory, or is too large to send for every read. A request
-    /// for specific elements, or one that waits for the whole key, is served.
+    /// The key is a large collection that is not in memory, or is too large to send for every read. The
+    /// sender can instead request specific elements, or insist on the whole record (`Projection::Whole`).
     LargeCollection,
     /// The replica has too many operations in flight. Nothing was applied.
     Overloaded,
-    /// Another operation is modifying a key. Nothing was applied.
+    /// Another operation is modifying a key of the request. Nothing was applied.
     Busy,
     /// The replica holds the intent of a transaction whose outcome it cannot learn. Nothing was applied.
     InDoubt,
@@ -199,8 +202,8 @@ impl Reason {
     pub const LOCAL_DISK_FULL: Reason = Reason::DiskFull { needed: 1, with_space: 0 };
 }
 
-/// A range of ring-position prefixes (`from` inclusive, `end` exclusive, 0 to 2^32) to scan, and the page's
-/// bounds.
+/// A range of the ring to scan, and the size limits of the page of keys to return. The range is given as
+/// *position prefixes*, the highest 32 bits of ring positions, so its bounds are between 0 and 2^32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanRange {
     pub db: u8,
@@ -208,7 +211,7 @@ pub struct ScanRange {
     pub from: u64,
     /// The first position prefix past the range.
     pub end: u64,
-    /// The approximate key limit of a page. The page ends after the group of equal prefixes that reaches it.
+    /// The page ends once it has this many keys, but never between two keys with the same position prefix.
     pub keys_max: u32,
     /// The approximate limit on the bytes of keys and records in a page, applied in the same way.
     pub bytes_max: u32,
@@ -224,20 +227,20 @@ pub enum Message<'a> {
         /// Replicas to which the row is not sent. The receiver stores a hint for each, in the same batch.
         hints: HintTargets<'a>,
     },
-    /// The row, or the repair, is in the store, as durable as its fsync policy makes it.
+    /// The requested rows are stored, as durably as the replica's fsync policy requires.
     Applied { request: RequestId },
     /// Like `Applied`, but the row may be superseded: the key may already have had a newer value.
     Superseded {
         request: RequestId,
-        /// Whether the newer write may be an RMW that has missed the row.
+        /// Whether the newer write may be an RMW that read the key without seeing this row.
         by_rmw: bool,
     },
     /// Compare-and-set: store this row of an RMW if the key's record has the expected digest and no newer
     /// version is known. Answered by [`Message::Applied`], [`Message::Conflict`] or [`Message::Failed`].
     Cas {
         request: RequestId,
-        /// When the RMW was requested: the time in its [`Message::Rmw`] or, for the sender's own client,
-        /// the row's timestamp.
+        /// When the RMW was requested: the time in the [`Message::Rmw`] that forwarded it to the primary, or
+        /// the row's timestamp if the client is connected to the primary itself.
         requested_at: Hlc,
         /// The expected digest: that of the record from which the row was computed.
         expected_digest: u64,
@@ -271,22 +274,23 @@ pub enum Message<'a> {
         request: RequestId,
         transaction: TransactionId,
         step: PaxosRequest,
-        /// Lets a receiver create its transaction record. The coordinator sends `None`, because it addresses
-        /// only participants that have prepared, which have a record already.
+        /// The transaction's nodes, which the receiver needs to create its record of the transaction. The
+        /// coordinator sends `None`, because it addresses only nodes that have prepared and so have that
+        /// record.
         members: Option<TransactionMembers>,
     },
     /// The reply to a [`Message::Paxos`].
     Voted { request: RequestId, reply: PaxosReply },
     /// Delete the record of a transaction: no node needs its decision any more. Not answered.
     Forget { transaction: TransactionId },
-    /// Send the record of this key, or the [requested projection](gyre_storage::Projection). Answered by
+    /// Send the record of this key, or the [requested part](gyre_storage::Projection) of it. Answered by
     /// [`Message::Found`] or [`Message::Failed`]. The `level` determines whether the read waits for the
     /// intents of transactions.
     Read { request: RequestId, level: Level, key: KeyRef<'a> },
     /// The record of a key.
     Found {
         request: RequestId,
-        /// The record, which is absent if the replica does not have the key.
+        /// The record. If the replica does not have the key, [`Record::is_absent`] is true.
         record: Record,
     },
     /// Send the digest of the record of this key. Answered by [`Message::DigestReply`].
@@ -309,8 +313,8 @@ pub enum Message<'a> {
     Rmw {
         request: RequestId,
         key: KeyRef<'a>,
-        /// When the sender stops waiting, in the cluster's [agreed time](crate::clock::agreement). The
-        /// receiver does not start the RMW after that.
+        /// When the sender stops waiting, in the [cluster time](crate::clock::agreement) that the nodes agree
+        /// on. The receiver does not start the RMW after that.
         deadline: UnixMillis,
         /// The sender's clock when the RMW was requested.
         requested_at: Hlc,
@@ -318,20 +322,20 @@ pub enum Message<'a> {
         former_primary: Option<NodeId>,
         /// Whether the sender repeats the RMW on another replica if the receiver becomes unresponsive.
         may_fail_over: bool,
-        /// The levels of its read and its write.
+        /// The consistency levels of the RMW's read and write.
         levels: Levels,
         rmw: Rmw<'a>,
     },
     /// Primary failover: from now on, reject the RMWs requested up to `requested_at` on keys with this hash.
     /// Not answered.
     Failover { key_hash: u64, requested_at: Hlc },
-    /// Graceful shutdown of this link. The sender has not started, and will not start, any
-    /// [`Message::Rmw`] that it has not answered yet.
+    /// Graceful shutdown of this link. If the sender has not yet answered a [`Message::Rmw`], it has not
+    /// started that RMW and never will.
     Closing,
     /// The outcome of an RMW.
     RmwResult {
         request: RequestId,
-        /// How many replicas have acknowledged its row; `None` if it wrote nothing.
+        /// How many replicas have acknowledged the RMW's row; `None` if the RMW wrote nothing.
         receipt: Option<Receipt>,
         /// The reply, or the error that the key's record caused.
         result: Result<RmwReply, RmwError>,
@@ -344,7 +348,7 @@ pub enum Message<'a> {
     /// Send one page of the live keys in this range. Answered by [`Message::Scanned`].
     Scan {
         request: RequestId,
-        /// Range and bounds.
+        /// The range to scan, and the size limits of the page.
         range: ScanRange,
     },
     /// One page of keys.
@@ -358,7 +362,7 @@ pub enum Message<'a> {
     /// The number of live keys.
     Counted {
         request: RequestId,
-        /// Indexed by database number; later databases have no keys.
+        /// Indexed by database number. Databases past the end of the vector have no keys.
         counts: Vec<KeyCount>,
     },
     /// Send the current clock value. Answered by [`Message::ClockReply`].
@@ -386,14 +390,15 @@ pub enum Message<'a> {
     TombstoneGc { bytes: &'a [u8] },
     /// A Paxos message about a ring transition ([`crate::paxos`]). Handled by the shell.
     RingPaxos { bytes: &'a [u8] },
-    /// The sender's read counts for keys whose primary is the receiver ([`crate::evict`]). Handled by the
-    /// shell.
+    /// How often the sender has read keys whose primary is the receiver, which uses the counts for
+    /// [eviction](crate::evict). Handled by the shell.
     KeyUsage { bytes: &'a [u8] },
-    /// Send the keys that have changed on the receiving node. Answered by [`Message::Changes`].
+    /// Send the keys that have changed on the receiving node, so that the sender can invalidate its clients'
+    /// caches ([`crate::tracking`]). Answered by [`Message::Changes`].
     ChangesRequest {
         /// The time of the request by the sender's clock, echoed in the reply.
         requested_at: MonoMicros,
-        /// The process that issued the sequence number `from`.
+        /// Identifies the receiver's process that issued `from`, since each process numbers changes anew.
         process: u64,
         /// The sequence number of the first change that the sender has not received.
         from: u64,
@@ -422,7 +427,7 @@ pub enum Message<'a> {
     Pong {
         /// The nonce of the ping.
         nonce: u64,
-        /// The sender's clock; `None` from a node of an older version.
+        /// The sender's clock; `None` if the sender runs an older version of Gyre.
         reading: Option<ClockReading>,
     },
     /// All further requests of the sending worker on this link are routed by the ring of this epoch or a
@@ -441,8 +446,7 @@ pub enum Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// The key that the receiver reads immediately to serve the message. `None` for an RMW, which reads
-    /// later.
+    /// The key of a `Read` or `Digest`, which the receiver reads at once. An RMW reads later, so it has none.
     pub fn key_to_read(&self) -> Option<KeyRef<'a>> {
         match self {
             Message::Read { key, .. } | Message::Digest { key, .. } => Some(*key),
@@ -474,9 +478,10 @@ impl<'a> Message<'a> {
 /// A node's clock reading, in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockReading {
-    /// Its wall clock.
+    /// The node's wall clock.
     pub wall_us: u64,
-    /// The agreed time from which it assigns versions ([`crate::clock::agreement`]), once it has one.
+    /// The [cluster time](crate::clock::agreement) that the node uses for versions; `None` until it is
+    /// agreed.
     pub agreed_time_us: Option<u64>,
 }
 
@@ -542,7 +547,7 @@ pub(crate) mod kind {
     pub(crate) const RUN_TRANSACTION: u8 = 52;
 }
 
-/// Flags in the length field of a key that select the projection.
+/// Flags in the length field of a key that select its *projection*: the part of the record that a read needs.
 pub(crate) mod projection {
     pub(crate) const WHOLE_IF_READY: u32 = 1 << 30;
     /// The element IDs follow the key.
@@ -558,7 +563,8 @@ pub(crate) mod flag {
     pub(crate) const SIBLINGS: u8 = 32;
     /// The two highest bits are the code of a value's [`StringEncoding`](gyre_storage::StringEncoding).
     pub(crate) const ENCODING_SHIFT: u32 = 6;
-    /// The value of those two bits that marks an element patch instead of a string encoding.
+    /// If both of those bits are set, the row is not a string but a *patch*: an atomic update of several
+    /// elements of a collection.
     pub(crate) const PATCH: u8 = 192;
 }
 

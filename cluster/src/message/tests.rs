@@ -1,4 +1,5 @@
-//! Messages round-trip through the encoding, and no input makes the decoder panic.
+//! Tests that the messages between nodes round-trip through their encoding, and that no input makes the
+//! decoder panic.
 
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet, VersionVector};
 use gyre_storage::{
@@ -71,7 +72,8 @@ fn bytes() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(any::<u8>(), 0..40)
 }
 
-/// The generated fields from which [`with_message`] builds a message.
+/// The random values from which [`with_message`] builds a message. The first one selects the kind of message.
+/// The others fill its fields and, where a `match` arm has several variants, choose among them.
 type Parts = (u8, u64, (u8, Vec<u8>), Record, Version, (Vec<u8>, Option<u64>, bool, u64));
 
 fn parts() -> impl Strategy<Value = Parts> {
@@ -79,6 +81,8 @@ fn parts() -> impl Strategy<Value = Parts> {
     (0u8..36, any::<u64>(), (any::<u8>(), bytes()), record(), version(), rest)
 }
 
+/// Builds a message from `parts` and passes it to `check`. The message cannot be returned, because it borrows
+/// from local variables.
 fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
     let (kind, id, (db, key), record, version, (value, option, choice, number)) = parts;
     let (request, key, version) = (RequestId(*id), KeyRef::new(*db, key), *version);
@@ -326,6 +330,7 @@ fn an_inverted_database_range_is_malformed() {
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
 }
 
+/// The decoder must reject such a length instead of allocating that many bytes.
 #[test]
 fn a_length_beyond_the_message_allocates_nothing() {
     let mut bytes = encoded(&Message::Read {
@@ -333,6 +338,7 @@ fn a_length_beyond_the_message_allocates_nothing() {
         level: Consistency::One.into(),
         key: KeyRef::new(0, b"k"),
     });
+    // The length of the key follows the message kind, the request ID, the level and the database.
     let length_at = 1 + 8 + 1 + 1;
     bytes[length_at..length_at + 4].copy_from_slice(&u32::MAX.to_le_bytes());
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
@@ -342,6 +348,8 @@ fn a_length_beyond_the_message_allocates_nothing() {
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
 }
 
+/// An encoded message consists of a *head*, which is written to a buffer, and a *tail*, which is the value
+/// itself, borrowed rather than copied.
 #[test]
 fn a_large_value_stays_out_of_the_head() {
     let value = vec![7u8; 1 << 20];

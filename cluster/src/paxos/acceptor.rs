@@ -1,4 +1,5 @@
-//! The Paxos acceptor: the promised ballot and accepted value of one disk, and their persistent encoding.
+//! The state of a Paxos acceptor (the ballot that it has promised and the value that it has accepted), and
+//! the encoding in which that state is persisted:
 //!
 //! ```text
 //! format: u8 = 1 | epoch: u64 | promised: ballot | accepted: option of { ballot | value }
@@ -10,11 +11,11 @@ use crate::wire::{Malformed, Reader, put_option};
 
 const FORMAT: u8 = 1;
 
-/// The acceptor state of one disk for one epoch.
+/// The state of this node's acceptor for one epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AcceptorState {
     pub(super) epoch: u64,
-    /// The acceptor rejects all lower ballots.
+    /// The highest ballot that the acceptor has promised. It rejects all lower ballots.
     promised: EpochBallot,
     accepted: Option<AcceptedValue>,
 }
@@ -24,10 +25,11 @@ impl AcceptorState {
         AcceptorState { epoch, ..AcceptorState::default() }
     }
 
-    /// Promises `ballot` and returns the previously accepted value.
+    /// Promises `ballot`, and returns the value that this acceptor has previously accepted, if any.
     ///
-    /// Validation is skipped if there is such a value, because the proposer will have to adopt it or one
-    /// accepted later.
+    /// The proposed `value` is validated only if this acceptor has not accepted a value yet. Otherwise the
+    /// proposer will not use `value` anyway: it has to adopt the accepted value, or one that was accepted in
+    /// a higher ballot.
     pub(super) fn promise(
         &mut self,
         ballot: EpochBallot,
@@ -49,7 +51,8 @@ impl AcceptorState {
         Ok(())
     }
 
-    /// An equal ballot passes, because messages can be duplicated.
+    /// Rejects a ballot that is lower than the promised one. An equal ballot passes, because an `Accept` has
+    /// the ballot of its `Prepare`, and because messages can be duplicated.
     fn check_ballot(&self, ballot: EpochBallot) -> Result<(), PaxosRejection> {
         if ballot < self.promised { Err(PaxosRejection::Promised(self.promised)) } else { Ok(()) }
     }

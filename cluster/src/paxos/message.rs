@@ -1,13 +1,15 @@
-//! Paxos messages between proposers and acceptors, and their encoding.
+//! Paxos messages between proposers and acceptors, and their encoding. In the diagram, the numbered
+//! alternatives are the values of `type`, each with the fields that follow the ballot. Integers are
+//! little-endian.
 //!
 //! ```text
 //! type: u8 | epoch: u64 | ballot | 1 PREPARE   option of value
-//!                                | 2 PROMISE   disk: u64 | option of { ballot | value }
+//!                                | 2 PROMISE   disk ID: u64 | option of { ballot | value }
 //!                                | 3 ACCEPT    value
-//!                                | 4 ACCEPTED  disk: u64
-//!                                | 5 REJECTED  1 PROMISED ballot, 2 NOT A VOTER, 3 INVALID text
+//!                                | 4 ACCEPTED  disk ID: u64
+//!                                | 5 REJECTED  one of: 1 PROMISED ballot, 2 NOT A VOTER, 3 INVALID text
 //!                                | 6 BEHIND
-//! ballot = round, clock, node: u64        value = length: u32 | bytes        little-endian
+//! ballot = round: u64 | timestamp: u64 | node ID: u64        value = length: u32 | bytes
 //! ```
 
 use gyre_storage::{Hlc, Version};
@@ -19,13 +21,15 @@ pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum length of a rejection reason, in bytes. Longer reasons are truncated.
 pub const REASON_BYTES_MAX: usize = 256;
 
-/// A Paxos ballot number. Ballots are totally ordered, and unique because versions are unique.
+/// A Paxos ballot number. Ballots are totally ordered, first by `round` and then by `stamp`. They are unique
+/// because the version in `stamp` is unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EpochBallot {
-    /// Greater than the round of every ballot that has preempted this proposer in this epoch. A proposer
-    /// can thus outbid a clock that was far ahead without issuing a future timestamp itself.
+    /// A proposer chooses a round greater than that of every ballot because of which an acceptor has rejected
+    /// it in this epoch. It can thus outbid a ballot from a node whose clock was far ahead, without issuing a
+    /// timestamp in the future itself.
     pub round: u64,
-    /// The start time of the ballot, and the proposer's node ID.
+    /// The time at which the proposal started, and the proposer's node ID.
     pub stamp: Version,
 }
 
@@ -38,7 +42,8 @@ pub enum PaxosRejection {
     /// The acceptor has promised a higher ballot.
     #[error("it has promised a higher ballot to node {:016x}", .0.stamp.node)]
     Promised(EpochBallot),
-    /// The node's current disk is not the one registered as an acceptor.
+    /// The node has no vote in this epoch: it is not one of the acceptors, or it has lost the disk with which
+    /// it became one, and with it its promises.
     #[error("its current disk is not registered as a Paxos acceptor")]
     NotAVoter,
     /// The proposed value failed the acceptor's validation.
@@ -60,7 +65,8 @@ pub struct PaxosMessage {
 /// The body of a [`PaxosMessage`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PaxosBody {
-    /// Phase 1a: requests a promise to reject lower ballots, and the last accepted value.
+    /// Phase 1a: asks the acceptor to promise that it will reject lower ballots, and to report the value that
+    /// it last accepted.
     ///
     /// Carries the proposed value for validation, or `None` once the proposer has adopted a previously
     /// accepted value.
@@ -81,7 +87,8 @@ pub enum PaxosBody {
     },
     /// Rejects a `Prepare` or an `Accept`.
     Rejected(PaxosRejection),
-    /// The sender has not reached the request's epoch, and needs the decided topology.
+    /// The reply to a request for an epoch that the replying node has not reached yet. That node needs the
+    /// current topology.
     Behind,
 }
 

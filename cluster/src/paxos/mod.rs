@@ -1,5 +1,5 @@
 //! Single-decree Paxos (Lamport, *Paxos Made Simple*, 2001): the cluster members agree on one value for each
-//! epoch.
+//! epoch, that is, for each step of a ring transition.
 //!
 //! A proposer requests promises from all acceptors. It then asks them to accept the previously accepted value
 //! with the highest ballot, or its own value if there is none. A value that a majority accepts in one ballot
@@ -7,28 +7,33 @@
 //! complete another's proposal. Values are opaque bytes to this module.
 //!
 //! # Differences from the paper
-//! - **An acceptor is a disk**, not a node. A node that loses its disk has lost its promises. It returns with
-//!   a new disk ID and has no vote until the others decide to give it one. It may propose in the meantime.
-//! - **The acceptors change with each epoch.** The caller derives the next set from the decided value.
-//! - **Validation.** An acceptor rejects a proposal that it can tell is invalid. This happens in phase 1,
-//!   because the proposer may afterward have to adopt another value. A previously accepted value has already
-//!   been validated by a majority. An acceptor that holds one therefore skips validation, and once a promise
-//!   reveals one, the proposer repeats its prepare without a value. A value that may have been decided can
-//!   thus always be completed, even if it is no longer valid.
-//! - **Ballots** consist of a round and a [`Version`]. The paper requires ballot numbers that are unique
-//!   across proposers and restarts, which versions already are. The round lets a proposer outbid a clock that
-//!   was ahead.
+//! - **An acceptor is identified by a node and its disk** ([`Voter`]), not by the node alone. A node that
+//!   loses its disk has lost its promises. It returns with a new disk ID, and has no vote until the remaining
+//!   acceptors decide on a value that makes it an acceptor again. It may propose in the meantime.
+//! - **The acceptors change with each epoch.** The caller derives the acceptors of the next epoch from the
+//!   decided value.
+//! - **Acceptors validate proposals.** The `Prepare` message of phase 1 carries the proposer's value, and an
+//!   acceptor rejects it if the value is invalid in that acceptor's view of the cluster. Phase 2 does not
+//!   validate, because by then the proposer may have had to adopt a previously accepted value. Such a value
+//!   is never validated again, since a majority validated it when it was first proposed: an acceptor that has
+//!   accepted a value skips validation, and a proposer that learns of an accepted value from a promise
+//!   repeats its `Prepare` without a value. A proposal that may already have been decided can thus always be
+//!   completed, even if its value has become invalid since.
+//! - **Ballots** consist of a round number and a [`Version`], and are ordered by the round first. The paper
+//!   requires ballots that are unique across proposers and restarts, which versions already are. By raising
+//!   its round, a proposer can outbid a ballot whose timestamp came from a clock that was ahead.
 //!
 //! # Caller's obligations
 //! - Timestamp each proposal with the hybrid logical clock, which never repeats, even across restarts.
-//! - Perform [`PaxosEffect::Save`], and call [`Paxos::on_saved`] once the write is *durable*. Replies are
-//!   withheld until then. Only one save is in flight at a time, so saves cannot be reordered.
+//! - Perform [`PaxosEffect::Save`], and call [`Paxos::on_saved`] once the write is *durable*. The acceptor's
+//!   replies are withheld until then. Only one save is in flight at a time, so saves cannot be reordered.
 //! - When a value is decided, persist the resulting topology, call [`Paxos::enter_epoch`] with the next
-//!   epoch, and notify the other nodes. This module does not disseminate decisions. It only reports lagging
-//!   nodes ([`PaxosEffect::SendTopology`]).
+//!   epoch, and notify the other nodes. This module does not disseminate decisions. It only reports the nodes
+//!   that are still in an earlier epoch ([`PaxosEffect::SendTopology`]).
 //! - Retry failed proposals. Dueling proposers can outbid each other forever, so stagger the retries.
-//! - Choose a new disk ID when the data is lost, corrupted, or older than the state from which the node has
-//!   already replied ([`crate::incarnation`]).
+//! - Choose a new disk ID when the node's data is lost or corrupted, or when the data directory is stale, for
+//!   example after it was restored from an old copy ([`crate::incarnation`]). In each case the acceptor may
+//!   have lost promises that it has already sent.
 
 mod acceptor;
 mod message;
@@ -48,38 +53,40 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
-/// The identity of an acceptor: a node together with the disk that it was registered with.
+/// The identity of an acceptor: a node together with the ID of the disk that it had when it became an
+/// acceptor. "Voter" and "acceptor" mean the same in this module.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Voter {
     /// The node.
     pub node: NodeId,
-    /// The disk ID under which the node was registered. It changes after each disk loss.
+    /// The ID of the node's disk. A node gets a new disk ID each time that it loses its data.
     pub disk_id: u64,
 }
 
 /// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PaxosEffect {
-    /// Durably replace the acceptor's metadata record with these bytes, then call [`Paxos::on_saved`].
+    /// Durably replace the persisted acceptor state with these bytes, then call [`Paxos::on_saved`].
     Save(Vec<u8>),
-    /// Send the message; drop it if there is no link.
+    /// Send the message; drop it if there is no link to the recipient.
     Send {
         /// The recipient, which is never this node.
         to: NodeId,
         /// The message to send.
         message: PaxosMessage,
     },
-    /// Send the topology to this node, which has missed the last decision.
+    /// Send the topology to the given node, which has missed the last decision.
     SendTopology(NodeId),
-    /// The value is decided, permanently. It may differ from the value that this node proposed.
+    /// A value has been decided for the epoch, and can never change. It may differ from the value that this
+    /// node proposed.
     Decided {
-        /// The epoch.
+        /// The epoch for which the value was decided.
         epoch: u64,
-        /// The value.
+        /// The decided value.
         value: Vec<u8>,
     },
-    /// The proposal timed out, or too many acceptors rejected it. Another proposer may still get its value
-    /// decided.
+    /// The proposal timed out, or too many acceptors rejected it. Its value may nevertheless be decided
+    /// later, if another proposer adopts it.
     Failed(ProposalStatus),
 }
 
@@ -95,12 +102,13 @@ pub struct Paxos {
     /// The epoch whose value is to be decided.
     epoch: u64,
     voters: BTreeSet<Voter>,
-    /// The acceptor state. It belongs to a later epoch if the persisted topology is older than it, and the
-    /// node then has no vote.
+    /// The acceptor state. After a restart with an outdated topology, this state can belong to a later epoch
+    /// than `self.epoch`. The node then has no vote until it reaches that later epoch.
     acceptor: AcceptorState,
-    /// Replies waiting for the next save: the latest one for each node.
+    /// Responses that may be sent only after a save that has not started yet. Only the latest response to
+    /// each node is kept.
     pending_responses: BTreeMap<NodeId, PaxosMessage>,
-    /// Replies waiting for the save in flight.
+    /// Responses that are sent when the save in flight completes; `None` if no save is in flight.
     responses_awaiting_save: Option<BTreeMap<NodeId, PaxosMessage>>,
     /// The round of the next ballot.
     round: u64,
@@ -112,7 +120,8 @@ impl Paxos {
     /// acceptor state.
     ///
     /// # Errors
-    /// [`Malformed`] if `saved_state` is corrupt. The vote is then lost, as if the disk had been lost.
+    /// [`Malformed`] if `saved_state` is corrupt. The acceptor's promises are then lost, so the caller must
+    /// proceed as if the node had lost its disk.
     pub fn start(
         me: Voter,
         epoch: u64,
@@ -136,7 +145,7 @@ impl Paxos {
     }
 
     /// Advances to `epoch`. The previous epoch must be decided and its topology persisted. A pending proposal
-    /// is dropped without an effect.
+    /// is dropped, and no [`PaxosEffect::Failed`] is emitted for it.
     ///
     /// Does nothing unless `epoch` is later than the current epoch.
     pub fn enter_epoch(&mut self, epoch: u64, voters: BTreeSet<Voter>) {
@@ -148,8 +157,9 @@ impl Paxos {
         }
     }
 
-    /// Proposes `value` for the current epoch, replacing this node's earlier proposal. Ends with
-    /// [`PaxosEffect::Decided`] or, by `deadline`, with [`PaxosEffect::Failed`].
+    /// Proposes `value` for the current epoch, replacing this node's earlier proposal. `stamp` is a new
+    /// timestamp for the ballot. The proposal ends with [`PaxosEffect::Decided`] or [`PaxosEffect::Failed`],
+    /// at the latest in the first [`tick`](Paxos::tick) after `deadline`.
     ///
     /// # Errors
     /// [`ValueTooLong`] if `value` is too large. Nothing changes in that case.
@@ -184,7 +194,7 @@ impl Paxos {
     }
 
     /// Handles a message from an authenticated peer. `validate` checks a proposed value against this node's
-    /// view of the cluster, and returns the reason if it is invalid.
+    /// view of the cluster, and returns the reason if the value is invalid.
     pub fn receive(
         &mut self,
         from: NodeId,
@@ -225,7 +235,7 @@ impl Paxos {
         }
     }
 
-    /// Reports that the last requested save has finished. `is_durable` is false if it failed or may not
+    /// Reports that the last requested save has finished. `is_durable` is false if the save failed or may not
     /// survive a crash.
     pub fn on_saved(&mut self, is_durable: bool, effects: &mut Vec<PaxosEffect>) {
         let responses = self.responses_awaiting_save.take().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The Paxos proposer, for one ballot.
+//! The proposer's side of Paxos: the state of one proposal, which uses a single ballot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use super::message::{AcceptedValue, EpochBallot, PaxosRejection};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// The acceptors that are holding up a proposal.
+/// The acceptors that have not agreed to the current phase of a proposal.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProposalStatus {
     /// The acceptors that have not replied.
@@ -21,27 +21,30 @@ pub struct ProposalStatus {
 pub(super) enum NextAction {
     /// Wait for more replies.
     Wait,
-    /// The proposer has adopted a previously accepted value: resend the prepare, without validation, to
-    /// acceptors that have not promised.
+    /// The proposer has adopted a previously accepted value, which needs no validation. Resend `Prepare`
+    /// without a value to the acceptors that have not promised, since they may have rejected the original
+    /// value as invalid.
     ResendPrepare,
     /// A majority has promised: start phase 2.
     Accept,
     /// A majority has accepted the value.
     Decided,
-    /// A majority is no longer possible.
+    /// So many acceptors have rejected the proposal that a majority is no longer possible.
     Failed,
 }
 
 #[derive(Debug)]
 pub(super) struct Proposal {
     pub(super) ballot: EpochBallot,
-    /// The caller's value, until a previously accepted value is adopted.
+    /// The value to propose: at first the caller's value. If a promise reports a previously accepted value,
+    /// the proposer *adopts* that value instead, as Paxos requires.
     pub(super) value: Vec<u8>,
     pub(super) deadline: MonoMicros,
     /// The ballot in which `value` was previously accepted, if it was adopted.
     adopted_ballot: Option<EpochBallot>,
-    /// Whether a majority has promised. From then on, `acknowledged` counts acceptances.
+    /// Whether a majority has promised. Phase 2 starts at that point.
     is_in_phase_two: bool,
+    /// In phase 1, the acceptors that have promised. In phase 2, those that have accepted.
     acknowledged: BTreeSet<NodeId>,
     rejected: BTreeMap<NodeId, PaxosRejection>,
 }
@@ -81,7 +84,8 @@ impl Proposal {
         let is_newly_adopted = had_own_value && self.adopted_ballot.is_some();
         self.is_in_phase_two = self.acknowledged.len() >= majority;
         if self.is_in_phase_two || is_newly_adopted {
-            // Validation failures no longer matter.
+            // The value has been validated by a majority, now or in an earlier ballot, so rejections for an
+            // invalid value no longer count against the proposal.
             self.rejected.retain(|_, rejection| !matches!(rejection, PaxosRejection::Invalid(_)));
         }
         if self.is_in_phase_two {
@@ -100,7 +104,7 @@ impl Proposal {
         if self.acknowledged.len() >= majority { NextAction::Decided } else { NextAction::Wait }
     }
 
-    /// Handles a rejection from `from`. `voters` is the number of acceptors.
+    /// Handles a rejection from `from`. `acceptor_count` is the total number of acceptors.
     pub(super) fn rejected(
         &mut self,
         from: NodeId,

@@ -1,10 +1,12 @@
-//! Deterministic simulation of Paxos under faults. In each seeded world, one to seven nodes propose
-//! concurrently, crash at any point, lose disks and lag epochs behind, while the network delays, reorders,
-//! duplicates and drops messages.
+//! Deterministic simulation of Paxos under faults. A *world* is one simulated cluster, whose random choices
+//! all derive from one seed. In each world, one to seven nodes propose concurrently, crash at any point, lose
+//! their disks and fall several epochs behind, while the network delays, reorders, duplicates and drops
+//! messages.
 //!
-//! Safety: each epoch has one value, which was proposed for that epoch and validated by a majority. Liveness:
-//! after the faults stop, another epoch is decided in bounded time. Planted bugs show that the faults are
-//! severe enough.
+//! The simulation checks safety: only one value is decided for each epoch, and that value was proposed for
+//! the epoch and validated by a majority. It also checks liveness: after the faults stop, another epoch is
+//! decided in bounded time. A second test plants deliberate bugs, to show that the faults are severe enough
+//! to expose them.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -15,11 +17,14 @@ use super::*;
 const WORLDS: u64 = 20_000;
 /// Number of worlds within which each planted bug must be found.
 const WORLDS_WITH_BUG: u64 = 20_000;
+/// The simulated time at which the faults stop.
 const FAULTS_UNTIL_MS: u64 = 400;
 const TICK_MS: u64 = 10;
-/// Length of the time slice in which only one node proposes, after the faults stop.
+/// After the faults stop, the nodes take turns to propose, so that they do not outbid each other forever.
+/// This is the length of one turn.
 const SLICE_MS: u64 = 40;
-/// One time slice to learn the existing ballots, one to win, and one for messages still in flight.
+/// The number of turns that each node gets before the liveness check fails: one to learn the existing ballots
+/// from rejections, one to win with a higher ballot, and one to spare for messages that are still in flight.
 const SLICES_PER_NODE: u64 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,16 +50,19 @@ enum SimEvent {
 
 struct Node {
     core: Option<Paxos>,
+    /// The number of times that the node has started.
     incarnation: u64,
     disk_id: u64,
-    /// Persisted state: the topology epoch and the acceptor state.
+    /// The epoch of the node's persisted topology.
     epoch: u64,
+    /// The persisted acceptor state.
     vote: Option<Vec<u8>>,
     /// How far the node's clock is ahead.
     ahead_ms: u64,
 }
 
-/// A proposed value, which names the next epoch's acceptors.
+/// What the simulation knows about a proposed value. As in a real cluster, the value determines the next
+/// epoch's acceptors.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ProposedValue {
     number: u64,
@@ -79,6 +87,7 @@ struct World {
     drop_percent: usize,
     delay_ms: usize,
     propose_percent: usize,
+    /// The probability, in percent, that a node finds another node's proposed value invalid.
     invalid_percent: u64,
     /// The node whose proposal failed last, and why.
     last_failure: Option<(usize, ProposalStatus)>,
@@ -129,7 +138,8 @@ impl World {
         world
     }
 
-    /// Runs to the end, or to the first invariant violation.
+    /// Runs until an epoch is decided after the faults have stopped, and returns the number of decided
+    /// epochs. Fails at the first safety violation, or if no epoch is decided in time.
     fn run(mut self) -> Result<usize, String> {
         let end_ms = FAULTS_UNTIL_MS + 150 + SLICE_MS * SLICES_PER_NODE * self.nodes.len() as u64;
         let mut decided_during_faults = None;
@@ -152,7 +162,7 @@ impl World {
         let (epoch, epochs) =
             (self.decided.len(), self.nodes.iter().map(|node| node.epoch).collect::<Vec<_>>());
         Err(format!(
-            "epoch {epoch} is not decided; the nodes know {epochs:?}; the last failure: {:?}",
+            "epoch {epoch} is not decided; the nodes are in epochs {epochs:?}; the last failure: {:?}",
             self.last_failure
         ))
     }
@@ -185,7 +195,8 @@ impl World {
         }
     }
 
-    /// Completes a save, possibly with a failure, unless the node has crashed since requesting it.
+    /// Completes a save, unless the node has crashed since requesting it. While faults are enabled, the save
+    /// occasionally fails.
     fn complete_save(&mut self, node_index: usize, incarnation: u64, record: Vec<u8>) {
         if self.nodes[node_index].incarnation != incarnation || self.nodes[node_index].core.is_none() {
             return;
@@ -216,7 +227,7 @@ impl World {
         let me = Voter { node: node_id(node_index), disk_id: self.nodes[node_index].disk_id };
         if loses_disk && self.can_lose(me) {
             self.lost_disks.insert(me);
-            // The node receives the topology from a random node.
+            // The node has lost its topology with its disk, and copies that of a random node.
             let other = self.rng.usize(..self.nodes.len());
             let epoch = self.nodes[other].epoch;
             let node = &mut self.nodes[node_index];
@@ -227,8 +238,9 @@ impl World {
         }
     }
 
-    /// Whether losing `lost_disk` leaves an intact majority in every acceptor set that still matters: those
-    /// of epochs that some node has yet to learn, and those proposed for the next epoch.
+    /// Whether a majority of acceptors with intact disks remains after the loss of `lost_disk`, in every
+    /// acceptor set that is still needed. These are the sets of the epochs whose decision some node has yet
+    /// to learn, and the sets that have been proposed for the next epoch.
     fn can_lose(&self, lost_disk: Voter) -> bool {
         let oldest_epoch = self.nodes.iter().map(|node| usize::try_from(node.epoch).unwrap()).min().unwrap();
         let undecided_epoch = self.decided.len() as u64;

@@ -6,7 +6,7 @@ use super::*;
 
 const DEADLINE: MonoMicros = MonoMicros(1_000);
 
-/// A fault-free cluster in which messages and saves complete immediately.
+/// A test cluster in which messages and saves complete immediately, and no node crashes.
 struct Cluster {
     nodes: Vec<Paxos>,
     /// Nodes that are unreachable.
@@ -34,7 +34,8 @@ impl Cluster {
         self.nodes.iter_mut().find(|paxos| paxos.me.node.0 == node).unwrap()
     }
 
-    /// Has `node` propose `value`, and returns the outcome.
+    /// Has `node` propose `value`, delivers all resulting messages, and returns the effects other than saves
+    /// and sends.
     fn propose(&mut self, node: u64, clock: u64, value: &str) -> Vec<PaxosEffect> {
         let mut effects = Vec::new();
         self.node(node).propose(Hlc(clock), DEADLINE, value.into(), &mut effects).unwrap();
@@ -47,6 +48,8 @@ impl Cluster {
                 PaxosEffect::Send { to, message } if !self.unresponsive.contains(&to) => {
                     receiver = to.0;
                     let is_rejecting = self.rejecting.contains(&to);
+                    // The reason is arbitrary. This one is what an acceptor might say about a proposal to
+                    // remove a node that the proposer considers dead.
                     let validate =
                         |_: &[u8]| if is_rejecting { Err("the node is alive".into()) } else { Ok(()) };
                     self.node(receiver).receive(NodeId(sender), message, &validate, &mut effects);
@@ -155,7 +158,7 @@ fn a_promise_is_persisted_before_it_is_sent_and_survives_a_restart() {
     effects.clear();
     voter.on_saved(false, &mut effects);
     let [PaxosEffect::Save(record)] = effects.as_slice() else {
-        panic!("a failed save must not release replies")
+        panic!("no reply may be sent after a failed save")
     };
     let mut restarted = Paxos::start(me, 7, voters(3), Some(record)).unwrap();
     let record = record.clone();
@@ -170,7 +173,7 @@ fn a_promise_is_persisted_before_it_is_sent_and_survives_a_restart() {
     assert_eq!(effects, [PaxosEffect::Send { to: NodeId(2), message }]);
     assert_eq!(Paxos::start(me, 7, voters(3), Some(&record[1..])).err(), Some(Malformed));
     let older = Paxos::start(me, 6, voters(3), Some(&record)).unwrap();
-    assert!(!older.has_vote(), "the topology is older than the vote");
+    assert!(!older.has_vote(), "the topology is from an earlier epoch than the acceptor state");
 }
 
 #[test]

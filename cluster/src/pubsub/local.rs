@@ -7,19 +7,23 @@ use gyre_collections::glob;
 use super::{ByKind, ChannelName, SubscriberGroup, SubscriptionKind, SubscriptionLimitError};
 use crate::tracking::ClientId;
 
-/// Limit on the accounted size of all subscriptions of a node.
+/// Limit on the estimated memory use of all subscriptions of a node, in bytes.
 const BYTES_MAX: usize = 256 << 20;
-/// Accounted size of one subscription, excluding its name.
+/// Estimated memory use of one subscription, excluding its name, in bytes.
 const SUBSCRIPTION_BYTES: usize = 128;
 
 #[derive(Default)]
 pub(super) struct LocalSubscriptions {
+    /// The subscribers of each channel or pattern.
     subscribers_by_name: ByKind<BTreeMap<ChannelName, BTreeSet<ClientId>>>,
+    /// The channels and patterns that each client subscribes to.
     names: BTreeMap<ClientId, ByKind<BTreeSet<ChannelName>>>,
+    /// The estimated memory use of all subscriptions.
     bytes: usize,
 }
 
 impl LocalSubscriptions {
+    /// Adds a subscription. Returns `false` if it already exists.
     pub(super) fn subscribe(
         &mut self,
         subscriber: ClientId,
@@ -42,6 +46,7 @@ impl LocalSubscriptions {
         Ok(true)
     }
 
+    /// Removes a subscription. Returns `false` if it did not exist.
     pub(super) fn unsubscribe(&mut self, subscriber: ClientId, kind: SubscriptionKind, name: &[u8]) -> bool {
         let by_name = self.subscribers_by_name.get_mut(kind);
         let Some(subscribers) = by_name.get_mut(name) else { return false };
@@ -65,20 +70,25 @@ impl LocalSubscriptions {
         self.names.get(&subscriber).map(|names| names.get(kind).iter().cloned().collect()).unwrap_or_default()
     }
 
+    /// The channels or patterns of `kind` that have subscribers and whose names match the glob `pattern`.
     pub(super) fn names(&self, kind: SubscriptionKind, pattern: &[u8]) -> Vec<ChannelName> {
         let names = self.subscribers_by_name.get(kind).keys();
         names.filter(|name| glob::matches(pattern, name)).cloned().collect()
     }
 
+    /// The number of distinct channels, patterns and shard channels that have subscribers.
     pub(super) fn counts(&self) -> ByKind<usize> {
         let ByKind { channels, patterns, shards } = &self.subscribers_by_name;
         ByKind { channels: channels.len(), patterns: patterns.len(), shards: shards.len() }
     }
 
+    /// The number of subscribers of exactly the channel or pattern `name`.
     pub(super) fn count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
         self.subscribers_by_name.get(kind).get(name).map_or(0, BTreeSet::len)
     }
 
+    /// The clients that receive a message on `channel`: first the channel's own subscribers, then one group
+    /// for each matching pattern. Patterns never match shard channels.
     pub(super) fn subscribers_by_name(&self, kind: SubscriptionKind, channel: &[u8]) -> Vec<SubscriberGroup> {
         let group = |pattern, subscribers: &BTreeSet<ClientId>| SubscriberGroup {
             pattern,
@@ -96,7 +106,7 @@ impl LocalSubscriptions {
             .collect()
     }
 
-    /// Visits each name with its subscribers.
+    /// Calls `visit` for each channel and pattern, with its subscribers.
     pub(super) fn for_each(&self, mut visit: impl FnMut(SubscriptionKind, &[u8], &BTreeSet<ClientId>)) {
         for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
             self.subscribers_by_name

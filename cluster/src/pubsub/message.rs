@@ -5,25 +5,32 @@ use gyre_storage::varint;
 use super::{ChannelName, SubscriptionKind, Topic};
 use crate::wire::{Malformed, Reader, put_varint};
 
-/// A pub/sub announcement or request from one node to another.
+/// A pub/sub message from one node to another: either a request, or an *announcement*, which tells the
+/// receiver about the subscriptions of the sender's clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PubSubMessage<'a> {
-    /// Starts a resync: discard all earlier announcements on this link.
+    /// Starts a *resync*, in which the sending worker announces all subscriptions of its clients again. The
+    /// receiver discards all earlier announcements from this link.
     ResyncStart,
     /// The sending worker's subscriber count for `topic` has changed by `delta`.
     SubscriberDelta { topic: Topic, delta: i32 },
-    /// Ends a resync: `worker`, one of `workers`, has announced everything that the ring of `epoch` requires.
+    /// Ends a resync: the sending worker has announced every subscription that the receiver must know of in
+    /// the ring of `epoch`. `worker` is the index of that worker, and `workers` is the number of workers on
+    /// its node.
     ResyncEnd { epoch: u64, worker: u16, workers: u16 },
-    /// A barrier: reply with [`PubSubResponse::Done`] after applying all earlier announcements.
+    /// Asks the receiver to reply with [`PubSubResponse::Done`] once it has applied all earlier announcements
+    /// from this link.
     Barrier,
-    /// Forward the message to all subscribers. The reply is [`PubSubResponse::Number`], the number of
-    /// recipients.
+    /// Asks a replica of the channel's slot to forward a published message to the subscribers on all nodes.
+    /// The reply is [`PubSubResponse::Number`], the number of recipients.
     Publish { kind: SubscriptionKind, channel: &'a [u8], payload: &'a [u8] },
-    /// Deliver the message to local subscribers. The reply, if requested, is [`PubSubResponse::Done`].
+    /// Asks the receiver to deliver a published message to its own clients only. If the sender has requested
+    /// a reply, the reply is [`PubSubResponse::Done`].
     Deliver { kind: SubscriptionKind, channel: &'a [u8], payload: &'a [u8] },
     /// Requests the subscriber count of `name`. The reply is [`PubSubResponse::Number`].
     Count { kind: SubscriptionKind, name: &'a [u8] },
-    /// Requests the receiver's subscribed names that match `pattern`. The reply is [`PubSubResponse::Names`].
+    /// Requests the names of the channels that the receiver's clients subscribe to and that match `pattern`.
+    /// The reply is [`PubSubResponse::Names`].
     Names { kind: SubscriptionKind, pattern: &'a [u8] },
 }
 
@@ -35,6 +42,7 @@ pub enum PubSubResponse {
     Names(Vec<ChannelName>),
 }
 
+/// The first byte of an encoded message or reply. A reply with names uses `NAMES`, like its request.
 mod code {
     pub(super) const RESYNC_START: u8 = 0;
     pub(super) const CHANNEL: u8 = 1;
@@ -156,6 +164,7 @@ impl PubSubResponse {
     }
 }
 
+/// Appends a request. `tail` is its last field (a payload, name or pattern), which needs no length prefix.
 fn put_request(out: &mut Vec<u8>, code: u8, kind: SubscriptionKind, channel: &[u8], tail: &[u8]) {
     out.reserve(2 + varint::length(channel.len() as u64) + channel.len() + tail.len());
     out.extend([code, kind as u8]);

@@ -1,4 +1,7 @@
-//! The subscriptions that other nodes have announced.
+//! The subscriptions of other nodes' clients, as those nodes have announced them to this node.
+//!
+//! Each worker of another node announces the changes of its subscriber counts over its own link. After a
+//! reconnect or a ring change it announces all counts again, which is called a *resync*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
@@ -9,15 +12,17 @@ use super::{ChannelName, PubSubMessage, PubSubRoute, Recipients, SubscriptionKin
 use crate::coordinator::LinkId;
 use crate::node::NodeId;
 
-/// Identifies an incoming stream of announcements: the index of the local worker, and its link.
+/// Identifies an incoming stream of announcements: the index of the local worker that receives them, and the
+/// link over which they arrive.
 pub type AnnouncementSource = (usize, LinkId);
 
 #[derive(Default)]
 pub(super) struct RemoteSubscriptions {
     sources: BTreeMap<AnnouncementSource, Announcements>,
-    /// Subscriber counts by topic and source.
+    /// Subscriber counts by topic (a channel or a pattern) and source.
     counts: BTreeMap<(Topic, AnnouncementSource), i64>,
-    /// Nodes that may have subscribers that were not announced to this node.
+    /// The nodes that have not completed a resync for the current ring, and so may have subscribers that this
+    /// node does not know of.
     unsynced: Vec<NodeId>,
 }
 
@@ -25,7 +30,8 @@ pub(super) struct RemoteSubscriptions {
 struct Announcements {
     from: NodeId,
     topics: BTreeSet<Topic>,
-    /// Set by a completed resync: its ring epoch, the sending worker, and the sender's number of workers.
+    /// `None` until a resync has completed on this link. Then holds the ring epoch of that resync, the index
+    /// of the sending worker, and the number of workers on the sending node.
     completed_resync: Option<(u64, u16, u16)>,
 }
 
@@ -63,7 +69,8 @@ impl RemoteSubscriptions {
         }
     }
 
-    /// Recomputes the nodes that have not completed a resync for the epoch of `route`.
+    /// Recomputes `unsynced`: the nodes on which at least one worker has not completed a resync for the epoch
+    /// of `view`.
     pub(super) fn update_unsynced(&mut self, route: &PubSubRoute) {
         let mut resyncs = BTreeMap::<NodeId, (BTreeSet<u16>, u16)>::new();
         for announcements in self.sources.values() {
@@ -94,7 +101,8 @@ impl RemoteSubscriptions {
         self.sources.values().map(|announcements| announcements.from)
     }
 
-    /// The number of remote subscribers of exactly `topic`.
+    /// The number of subscribers of `topic` on other nodes. For a channel, this excludes the subscribers of
+    /// patterns that match it.
     pub(super) fn count(&self, topic: &Topic) -> usize {
         self.subscribers_of(topic).map(|(_, count)| count).sum()
     }
@@ -130,7 +138,8 @@ impl RemoteSubscriptions {
             recipients.clients += count;
         };
         self.subscribers_of(&topic).for_each(&mut add);
-        // Many nodes have the same patterns. Equal patterns are adjacent, so each is matched only once.
+        // Many nodes have the same patterns. Equal patterns are adjacent in `counts`, so remembering the last
+        // result is enough to match each pattern against the channel only once.
         let mut last: Option<(&ChannelName, bool)> = None;
         for (pattern, source, count) in self.all_patterns().filter(|_| kind == SubscriptionKind::Channel) {
             let cached = last.filter(|(cached, _)| *cached == pattern);

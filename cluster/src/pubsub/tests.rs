@@ -1,4 +1,6 @@
-//! Tests subscription announcements among several nodes while links break and the ring changes.
+//! Tests that published messages are routed to the right nodes while links break and the ring changes. Nodes
+//! learn of each other's subscribers from *announcements*. In a *resync*, a worker announces all
+//! subscriptions of its clients again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, LazyLock};
@@ -42,7 +44,7 @@ fn route(local_node: NodeId, epoch: u64) -> PubSubRoute {
     PubSubRoute { local_node, ring: Arc::clone(&RINGS[usize::try_from(epoch % 4).unwrap()]), epoch }
 }
 
-/// Client `number` of a node, which belongs to one of its workers.
+/// The ID of client `number` of a node. [`worker_of`] assigns each client to one of the node's workers.
 fn subscriber(number: u8) -> ClientId {
     ClientId(u128::from(number))
 }
@@ -63,7 +65,7 @@ impl Cluster {
         cluster
     }
 
-    /// Switches node `id` to the ring of `epoch`, and resyncs each of its workers.
+    /// Switches node `id` to the ring of `epoch`, and has each of its workers resync with the other nodes.
     fn change_ring(&mut self, id: u64, epoch: u64) {
         let node = self.nodes.get_mut(&NodeId(id)).unwrap();
         if node.epoch() < epoch {
@@ -135,7 +137,7 @@ impl Cluster {
         }
     }
 
-    /// Delivers the next message on a link.
+    /// Delivers the next message on a link. Returns `false` if there is none.
     fn deliver_next(&mut self, from: u64, worker: u16, to: u64) -> bool {
         let Some(link) = self.links.get_mut(&(NodeId(from), worker, NodeId(to))) else { return false };
         let Some(bytes) = link.messages.pop_front() else { return false };
@@ -162,7 +164,8 @@ impl Cluster {
         expected
     }
 
-    /// Checks that every node routes messages to each subscribed node that has no announcements in flight.
+    /// Checks that every node routes a message to each other node that has a subscriber for it. A node is
+    /// exempt while one of its links to the routing node is down or still has announcements in flight.
     fn assert_no_subscriber_is_missed(&self) {
         for (kind, name) in [SubscriptionKind::Channel, SubscriptionKind::Shard]
             .into_iter()
@@ -224,7 +227,8 @@ fn kind_and_name() -> impl Strategy<Value = (SubscriptionKind, &'static str)> {
     ]
 }
 
-/// A test event: an action code, two nodes, a client, and a subscription.
+/// A test event: a number that selects the action, the acting node, the node at the other end of the link, a
+/// client number, and the kind and name of a subscription.
 type Event = (u8, u64, u64, u8, (SubscriptionKind, &'static str));
 
 fn event() -> impl Strategy<Value = Event> {

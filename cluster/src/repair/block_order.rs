@@ -1,17 +1,23 @@
-//! The order in which a pair of nodes compares its shared slots. Pairs with a node in common use different
-//! orders.
+//! The order in which a pair of nodes compares its shared slots during anti-entropy. Pairs with a node in
+//! common use different orders.
 //!
-//! A node that is far behind runs sessions with all other replicas at once. If they all walked the ring in
-//! the same order, each would send it the same rows. The ring is therefore divided into blocks, and pairs are
-//! scheduled as in a round-robin tournament: in each round, a node compares a block with only one peer. By
-//! the time it reaches that block with the next peer, it has the rows. Pairs that start late or run slowly
-//! can still collide in a block; there [each uses its own random order](super::session).
+//! A node that has missed many rows runs anti-entropy sessions with all other replicas at once. If all of
+//! these sessions went through the slots in the same order, every peer would send the node the same rows. The
+//! ring is therefore divided into *blocks* of consecutive slots, and the pairs are scheduled as in a
+//! round-robin tournament: a pair goes through the blocks in *rounds*, and in any one round a node compares a
+//! given block with only one peer. By the time the node compares that block with the next peer, it has
+//! already received the block's rows.
+//!
+//! Rounds only define an order, and are not synchronized between pairs. If a pair starts late or runs slowly,
+//! two sessions of a node can still be in the same block at once. To limit duplicate transfers in that case,
+//! each [session](super::session) compares the ranges within a block in its own random order.
 
 use gyre_storage::{SLOTS, Slot, SlotSet};
 
 use crate::node::NodeId;
 
 const SLOTS_PER_BLOCK: Slot = 2_048;
+/// [`SLOTS_PER_BLOCK`] as a `usize`.
 pub(super) const BLOCK_SLOTS: usize = SLOTS_PER_BLOCK as usize;
 
 /// The block order of one pair of nodes.
@@ -98,11 +104,11 @@ mod tests {
         let (block_order, mut remaining) = (block_order(3, 0, 1), SlotSet::all());
         remaining.remove(2 * SLOTS_PER_BLOCK);
         let first = block_order.take(&mut remaining, 3);
-        // Blocks 2 and 5 come first: (2 + 0 + 1) mod 3 is 0.
+        // Blocks 2 and 5 are in round 0, because (block + index of node + index of peer) mod 3 is 0 for them.
         assert_eq!(first.iter().collect::<Vec<_>>(), [1, 2, 3].map(|slot| 2 * SLOTS_PER_BLOCK + slot));
         assert_eq!(remaining.len(), usize::from(SLOTS) - 4);
         let block = block_order.take(&mut remaining, usize::MAX);
-        assert_eq!(block.len(), usize::from(SLOTS_PER_BLOCK) - 4, "a portion ends with its block");
+        assert_eq!(block.len(), usize::from(SLOTS_PER_BLOCK) - 4, "`take` stops at the end of the block");
         while !remaining.is_empty() {
             assert!(!block_order.take(&mut remaining, 1_000).is_empty());
         }

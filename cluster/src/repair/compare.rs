@@ -1,5 +1,9 @@
 //! Compares the digests and key lists of two replicas, to decide which ranges to split and which keys to send
 //! in each direction.
+//!
+//! A range is a range of *prefixes*, the first 32 bits of keys' ring positions. To *list* a range means to
+//! read its *key list*, which has the hash, digest and newest version of each key. A *step* is one operation
+//! of limited size on a replica's store.
 
 use std::cmp::Ordering;
 use std::mem;
@@ -11,15 +15,16 @@ use super::work::{
     parts_of,
 };
 
-/// A range with at most this many keys is listed instead of split. A list entry costs as much as three
-/// digests.
+/// A range with at most this many keys is listed instead of split. In a message, one entry of a key list
+/// takes about as many bytes as three digests, so splitting such a range would save little.
 const LIST_KEYS_MAX: u64 = 8;
 /// Target average number of keys per subrange after a split.
 const KEYS_PER_SUBRANGE: u64 = 4;
-/// If one side has more than this many times the keys of the other, all subranges would differ, so the range
-/// is listed at once.
+/// If one replica has more than this many times as many keys in a range as the other, nearly all subranges
+/// would differ too, so the range is listed without being split.
 const IMBALANCE_RATIO: u64 = 4;
-/// Target number of keys per subrange when a list is too long for one step.
+/// Target number of keys per subrange when a range has too many keys to be listed in one step. It is below
+/// the limit of a step, because the keys are not distributed exactly evenly.
 const KEYS_PER_LISTED_SUBRANGE: u64 = LISTED_KEYS_MAX as u64 * 7 / 8;
 
 /// The next action for a range whose digests differ.
@@ -27,11 +32,11 @@ const KEYS_PER_LISTED_SUBRANGE: u64 = LISTED_KEYS_MAX as u64 * 7 / 8;
 pub(super) enum RangeTask {
     /// Compare the digests of its subranges.
     Split(Split),
-    /// Compare its key lists; holds the estimated number of keys.
+    /// Compare the two replicas' key lists of the range. The second field is the estimated number of keys.
     List(PrefixRange, u64),
 }
 
-/// The action for `range`, given the digests of both sides; `None` if they are equal.
+/// The action for `range`, given this node's digest of it and the peer's; `None` if the digests are equal.
 pub(super) fn task_for(range: PrefixRange, ours: RangeDigest, theirs: RangeDigest) -> Option<RangeTask> {
     if ours == theirs {
         return None;
@@ -51,11 +56,12 @@ pub(super) fn task_for(range: PrefixRange, ours: RangeDigest, theirs: RangeDiges
 pub(super) enum Batch {
     /// Compare the subranges of these ranges.
     Split(Vec<Split>),
-    /// Compare the key lists of these ranges; holds the estimated number of keys.
+    /// Compare the key lists of these ranges. The second field is the estimated total number of keys.
     List(Vec<PrefixRange>, u64),
 }
 
-/// Groups adjacent `tasks` into batches. A list with too many keys for one step is split into subranges.
+/// Groups `tasks` of the same kind into batches, in their original order. A range that has too many keys to
+/// be listed in one step is first divided into subranges.
 pub(super) fn batches(tasks: impl Iterator<Item = RangeTask>) -> Vec<Batch> {
     let (mut batches, mut splits) = (Vec::new(), Vec::new());
     let (mut lists, mut keys) = (Vec::new(), 0u64);
@@ -86,8 +92,8 @@ pub(super) fn batches(tasks: impl Iterator<Item = RangeTask>) -> Vec<Batch> {
 fn split_long_list(task: RangeTask) -> Vec<RangeTask> {
     match task {
         RangeTask::List(range, keys) if keys > LISTED_KEYS_MAX as u64 => {
-            // Keys are distributed about evenly, so most subranges fit. The peer's key count is untrusted, so
-            // cap the number of subranges.
+            // Keys are distributed about evenly, so most subranges fit in one step. `keys` may come from the
+            // peer, which could report any number, so cap the number of subranges.
             let parts = (keys / KEYS_PER_LISTED_SUBRANGE).min(LISTS_MAX as u64).min(range.end - range.from);
             parts_of(range, parts).map(|part| RangeTask::List(part, keys / parts)).collect()
         }
@@ -104,7 +110,8 @@ pub(super) struct Difference {
     pub(super) large: Vec<LargeKey>,
 }
 
-/// Compares both sides' key lists for `ranges`. Each list is sorted by hash.
+/// Compares both sides' key lists for `ranges`. There is one list per range, and each list is sorted by key
+/// hash.
 pub(super) fn difference(
     ranges: &[PrefixRange],
     ours: &[Vec<KeyEntry>],
@@ -120,7 +127,7 @@ pub(super) fn difference(
     difference
 }
 
-/// The hashes of the keys that differ in one list.
+/// The hashes of the keys that differ in one range, grouped as in [`Difference`].
 #[derive(Default)]
 struct DifferingHashes {
     pull: Vec<u64>,
@@ -128,8 +135,9 @@ struct DifferingHashes {
     large: Vec<u64>,
 }
 
-/// Merges two sorted key lists. If both sides have a key in different states, the side with the newer version
-/// sends first, and the receiver then reports whether it has additional rows.
+/// Compares two key lists that are sorted by hash. If both replicas have a key but its digests differ, the
+/// replica with the newer version sends its record. The receiver then reports whether it has rows that the
+/// sender lacks, and those are sent back later.
 fn diff_lists(ours: &[KeyEntry], theirs: &[KeyEntry]) -> DifferingHashes {
     let mut hashes = DifferingHashes::default();
     let (mut ours, mut theirs) = (ours.iter().peekable(), theirs.iter().peekable());
@@ -162,7 +170,9 @@ fn diff_lists(ours: &[KeyEntry], theirs: &[KeyEntry]) -> DifferingHashes {
     }
 }
 
-/// Splits `ranges` into the part covered by a page that ends at `next`, and the rest.
+/// A step returns a *page*, which may cover only the beginning of the requested `ranges`. Returns the ranges
+/// that the page covers, and the remaining ones. `next` is where the page ends, or `None` if it covers
+/// everything.
 pub(super) fn split_at_page_end(
     ranges: &[PrefixRange],
     next: Option<PageEnd>,

@@ -1,37 +1,45 @@
 //! Anti-entropy messages and their wire format.
 //!
+//! A node asks its peer to run one *step*, an operation on the peer's store ([`RepairWork`]), and receives
+//! the output ([`WorkOutput`]). In the diagram, each line has the name of a variant, its tag byte, and its
+//! fields, which are separated by `|`. `count u16 × item` is a count followed by that many items.
+//!
 //! ```text
-//! request   1 | id varint | work
-//!   work      1 digests         count u16 × { range | parts u8 }
+//! Request         1 | id varint | work
+//!   work      1 digests         count u16 × { range | number of subranges u8 }
 //!             2 keys            count u16 × range
 //!             3 fetch           count u16 × key request
-//!             4 merge           count u16 × entry
+//!             4 merge           count u16 × key record
 //!             5 mark            count u16 × { slot u16 | clock u64 }
 //!             6 bucket digests  range | hash u64
-//!             7 elements        range | hash u64 | buckets u16 | count u16 × bucket u16 | element
-//! reply     2 | id varint | process id u64 | clock u64 | result
-//!   result    1 digests         count u16 × { keys varint | sum u64, if there are keys }
+//!             7 elements        range | hash u64 | total buckets u16 | count u16 × bucket u16 | element ID
+//! Response        2 | id varint | process id u64 | clock u64 | output
+//!   output    1 digests         count u16 × { key count varint | digest u64, omitted if the key count is 0 }
 //!             2 keys            page end | count u16 × { count u16 × key entry }
-//!             3 records         page end | count u16 × entry
-//!             4 merged          count u16 × u16
+//!             3 records         page end | count u16 × key record
+//!             4 merged          count u16 × record index u16
 //!             5 marked
-//!             6 bucket digests  count u16 × sum u64
-//!             7 elements        (0 ∣ 1 | element) | count u16 × entry, one at most
-//! rejected  3 | id varint | reason u8
-//! verified  4 | process id u64 | clock u64 | count u16 × { first slot u16 | last slot u16 }
-//! session   5 | count u16 × { first slot u16 | last slot u16 }
-//! repair    6 | count u16 × { first slot u16 | last slot u16 }
+//!             6 bucket digests  count u16 × digest u64
+//!             7 elements        optional element ID | count u16 (0 or 1) × key record
+//! Rejected        3 | id varint | reason u8
+//! Verified        4 | process id u64 | clock u64 | count u16 × { first slot u16 | last slot u16 }
+//! RequestSession  5 | count u16 × { first slot u16 | last slot u16 }
+//! RepairSlots     6 | count u16 × { first slot u16 | last slot u16 }
 //! ```
 //!
-//! - A range is two varints: the gap from the end of the previous range in the message (modulo 2^32; from 0
-//!   for the first), and the length.
-//! - A key request is `range | count u16 × hash u64`.
-//! - An element is an element ID: `kind u8 | u128 BE`.
+//! - A range covers *prefixes*, the first 32 bits of keys' ring positions. It is encoded as two varints: the
+//!   gap from the end of the previous range in the message (modulo 2^32; from 0 for the first), and the
+//!   length.
+//! - A key request is `range | count u16 × hash u64`. A hash identifies a key.
+//! - An element ID identifies an element of a collection: `kind u8 | big-endian u128`.
+//! - An optional field is the byte 0, or the byte 1 followed by the field.
 //! - A key entry is `hash u64 | digest u64 | version | is large u8`.
-//! - A page end is `0`, or `1 | index u16 | prefix varint`.
-//! - An entry is the database, then the key and the record, each as a varint length followed by the bytes.
+//! - A page end says where an output stops if it could not cover all requested ranges. It is optional, and
+//!   consists of `range index u16 | prefix varint`.
+//! - A key record is the database number (`u8`), then the key and the record, each as a varint length
+//!   followed by the bytes.
 //!
-//! Varints are LEB128, and fixed-width integers are little-endian.
+//! Varints are LEB128, and fixed-width integers are little-endian unless stated otherwise.
 
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{
@@ -44,8 +52,8 @@ use super::work::{
 };
 use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
 
-/// Maximum number of slot runs in a message. Adjacent slots merge into one run, so 16,384 slots form at most
-/// half as many.
+/// Maximum number of runs of consecutive slots in a message. Two runs are separated by at least one slot, so
+/// the 16,384 slots form at most 8,192 runs.
 const RUNS_MAX: usize = 8_192;
 
 /// Why a peer rejected a request.
@@ -74,26 +82,28 @@ pub enum RepairMessage {
     /// The result of a step.
     Response {
         id: u64,
-        /// The ID of the replying process. It changes on every restart, because the node may then have lost
-        /// rows.
+        /// The ID of the replying process, which changes on every restart. It lets the requester detect a
+        /// restart, in which the replying node may have lost rows.
         process_id: u64,
-        /// The peer's hybrid logical clock at the start of the step.
+        /// The replying node's hybrid logical clock at the start of the step.
         clock: Hlc,
         output: WorkOutput,
     },
     /// The step was rejected or failed.
     Rejected { id: u64, reason: RepairRejection },
-    /// These slots have been synchronized: both sides now hold everything that either held at `clock`, which
-    /// is the lower of their two clocks.
+    /// The node that runs the session tells its peer that these slots are in sync: both nodes now hold every
+    /// row that either held at the time `clock`.
     Verified {
-        /// The ID of the receiver's process that took part.
+        /// The process ID that the receiver reported during the session. If the receiver has restarted since,
+        /// it ignores the message.
         process_id: u64,
-        /// When the comparison started.
+        /// When the comparison started: the lower of the two nodes' clocks at that moment.
         clock: Hlc,
         /// The slots, in ascending order.
         runs: Vec<SlotRun>,
     },
-    /// Asks the pair's initiator to start a session over these slots soon.
+    /// Asks the receiver to compare these slots with the sender soon. Only one node of each pair, the
+    /// *initiator*, starts sessions, so the other node has to ask for one.
     RequestSession {
         /// The slots, in ascending order.
         runs: Vec<SlotRun>,
@@ -148,7 +158,8 @@ impl RepairMessage {
         }
     }
 
-    /// Decodes a message that spans all of `bytes`. Allocation is proportional to the input length.
+    /// Decodes a message that spans all of `bytes`. The memory that it allocates is proportional to the
+    /// length of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<RepairMessage, Malformed> {
         let mut reader = Reader::new(bytes);
         let message = read_message(&mut reader)?;
@@ -386,7 +397,8 @@ fn read_output(reader: &mut Reader<'_>) -> Result<WorkOutput, Malformed> {
     })
 }
 
-/// Delta coder for the ranges of one message: each is relative to the previous one.
+/// Encodes or decodes the ranges of one message. The start of each range is written as its distance from the
+/// end of the previous range.
 #[derive(Default)]
 struct RangeDeltaCodec {
     end: u64,

@@ -1,28 +1,38 @@
 //! Anti-entropy with Merkle trees (DeCandia et al. 2007, section 4.7): the replicas of a slot converge
 //! without any client reads or writes.
 //!
-//! Every pair of nodes that share slots compares them once per [`interval`](RepairConfig::interval), and
-//! promptly for slots that are [marked for repair](gyre_storage::Store::marked_slots) because a hint could
-//! not be kept. The nodes compare digests of ranges of ring positions, which the store maintains, then the
-//! keys of the ranges that differ, and finally send the differing rows in both directions. For a large
-//! collection they compare digests of buckets of elements, and send only the buckets that differ.
+//! Every pair of nodes that share slots compares those slots in a *session*, once per
+//! [`interval`](RepairConfig::interval). A slot is compared sooner if it is [marked for
+//! repair](gyre_storage::Store::marked_slots), which happens when a hint for one of its keys had to be
+//! dropped. The store maintains digests of ranges of ring positions. The nodes compare these digests, then
+//! the keys of the ranges that differ, and finally send the differing rows in both directions. The elements
+//! of a large collection are grouped into *buckets*: the nodes compare a digest of each bucket, and send only
+//! the buckets that differ.
 //!
 //! Unlike in Dynamo, the digest of a range is a sum of strong hashes, not a hash of hashes. Any range can
-//! therefore be compared, whatever the shape and depth of either tree, and trees need not be exchanged node
-//! by node. A sum does not resist keys chosen so that their hashes cancel, but an attacker able to write such
-//! keys could also delete them.
+//! therefore be compared, whatever the shape and depth of either tree, and the replicas need not exchange
+//! their trees level by level. An attacker could hide a difference between replicas by crafting keys whose
+//! hashes cancel out in the sum. That is acceptable, because anyone who can write keys can do more harm by
+//! simply deleting data.
 //!
-//! A hash of both node IDs selects the *initiator* of each pair. The other node [serves](serve) individual
-//! steps statelessly. A pair thus runs one session at a time, and the initiator's state is bounded by the
-//! ranges along one depth-first path and the records of one step. A [session](session) processes the slots in
-//! *portions*, which are groups of limited size. A completed portion stays verified if a later one fails, and
-//! across restarts ([`VerifiedTimes`]). One token bucket per node limits both initiated and served steps.
+//! A hash of both node IDs selects one node of each pair as the *initiator*. Only the initiator starts
+//! sessions, so a pair runs one session at a time. A session consists of *steps*: single operations on the
+//! store of either node ([`RepairWork`]), such as computing digests or merging records. The other node
+//! [serves](serve) each step that the initiator requests, and keeps no state between steps. The initiator
+//! keeps only the ranges along one depth-first path through the tree, and the records of one step. One token
+//! bucket per node limits the rate of all steps: those of its own sessions, and those that it serves.
 //!
-//! A node may also have marked slots that it does not replicate, because it acted as a fallback for their
-//! replicas. Those are [handled separately](orphan_handoff).
+//! A [session](session) processes the slots in *portions*: groups of slots with a limited number of keys.
+//! When a portion is complete, its slots are *verified* as of the time at which the portion started: both
+//! nodes hold every row that either held at that time. These *verified times* ([`VerifiedTimes`]) remain
+//! valid if a later portion fails, and are persisted across restarts.
 //!
-//! This is a state machine. The shell calls [`step`](Repair::step) periodically (see
-//! [`next_step_delay`](Repair::next_step_delay)), passes in messages and results, and performs the effects.
+//! A slot can also be marked for repair on a node that is not one of its replicas, because the node acted as
+//! a fallback for them. The node then [hands off](orphan_handoff) its rows of that slot to the replicas.
+//!
+//! [`Repair`] is a pure state machine. The shell calls [`tick`](Repair::tick) periodically (see
+//! [`next_tick_delay`](Repair::next_tick_delay)), passes in messages and the results of effects, and performs
+//! the effects that the state machine emits.
 
 mod block_order;
 mod compare;
@@ -67,10 +77,10 @@ use serve::ServeQueue;
 
 /// Default interval between the anti-entropy sessions of a pair of nodes.
 pub const REPAIR_INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
-/// Default number of records per second that a node sends and receives for anti-entropy; equal to the hint
-/// replay rate.
+/// Default number of records per second that a node sends and receives for anti-entropy. Hinted handoff has
+/// the same default rate.
 pub const REPAIR_RATE_DEFAULT: u32 = 2_000;
-/// Interval between reads of the repair marks.
+/// How often the list of slots that are marked for repair is read from the store.
 const MARKS_READ_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between periodic saves of the verified times.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -82,12 +92,13 @@ pub struct RepairConfig {
     pub node: NodeId,
     /// The ID of this process. It changes on every restart.
     pub process_id: u64,
-    /// The actor ID for this node's counter cells.
+    /// The actor ID under which this process writes counter and sibling cells. The handoff of orphaned rows
+    /// does not delete records with such cells.
     pub actor: u64,
     /// Interval between the sessions of a pair. If zero, sessions run only on request and for slots marked
     /// for repair.
     pub interval: Duration,
-    /// Records per second; at least 1.
+    /// The number of records per second that this node may send and receive in total; at least 1.
     pub rate: u32,
 }
 
@@ -102,9 +113,10 @@ impl RepairConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkId(Requester);
 
-/// The origin of a step.
+/// On whose behalf a local step runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Requester {
+    /// A session that this node has initiated with `peer`.
     Session {
         peer: NodeId,
         id: u64,
@@ -113,6 +125,7 @@ enum Requester {
     OrphanHandoff {
         id: u64,
     },
+    /// A request from `peer`. `clock` is this node's hybrid logical clock at the start of the step.
     Peer {
         peer: NodeId,
         id: u64,
@@ -132,19 +145,20 @@ pub enum RepairEffect {
     /// Run this step against the local store, on a thread that may block ([`RepairWork::run`]). Pass the
     /// result to [`Repair::on_work_done`].
     Work {
-        /// Identifies the result.
+        /// Must be passed back with the result.
         work_id: WorkId,
         work: RepairWork,
     },
     /// Read the slots that are marked for repair. Pass the result to [`Repair::on_marks_read`].
     ReadMarks,
-    /// Clear these marks ([`Store::clear_marks`](gyre_storage::Store::clear_marks)). No result is expected.
+    /// Clear these repair marks, each given as its slot and timestamp
+    /// ([`Store::clear_marks`](gyre_storage::Store::clear_marks)). No result is expected.
     ClearMarks(Vec<(Slot, Hlc)>),
-    /// Delete these records, which were held for other nodes
+    /// Delete these records, which this node held as a fallback and has now handed off to their replicas
     /// ([`Store::delete_fallback_rows`](gyre_storage::Store::delete_fallback_rows)). No result is expected.
     DeleteRecords(Vec<KeyRecord>),
-    /// Persist these verified times, together with every row committed earlier. Pass the result to
-    /// [`Repair::on_saved`].
+    /// Persist these encoded [`VerifiedTimes`]. Every row that was committed earlier must become durable no
+    /// later than they do. Pass the result to [`Repair::on_saved`].
     Save(Vec<u8>),
     /// Log that a session has ended.
     SessionEnded {
@@ -155,13 +169,14 @@ pub enum RepairEffect {
     },
 }
 
-/// A slot marked for repair.
+/// The mark on a slot that is marked for repair.
 #[derive(Clone, Copy, Debug)]
 struct RepairMark {
-    /// The stored value of the mark.
+    /// The timestamp that is stored with the mark: that of the newest row that some node has missed.
     clock: Hlc,
-    /// When this value was first read, according to the hybrid logical clock and to the monotonic clock. The
-    /// rows that caused the mark were stored earlier.
+    /// When the mark was first read from the store with this timestamp: `seen_hlc` by the hybrid logical
+    /// clock, and `seen_at` by the monotonic clock. The rows that caused the mark were stored before then, so
+    /// any comparison of the slot that starts later covers them.
     seen_hlc: Hlc,
     seen_at: MonoMicros,
 }
@@ -176,12 +191,14 @@ pub struct Repair {
     pairs: BTreeMap<NodeId, Pair>,
     /// Live peers, whether or not they share slots with this node.
     live_peers: BTreeSet<NodeId>,
-    /// Expired members ([`crate::topology::MemberExpiry`]). They will rejoin empty, so no handoff waits for
-    /// them.
+    /// Expired members ([`crate::topology::MemberExpiry`]). They will rejoin empty, so the handoff of
+    /// orphaned rows does not wait for them.
     expired_members: BTreeSet<NodeId>,
+    /// The current verified times, which may not be persisted yet.
     verified: VerifiedTimes,
-    /// The verified times last persisted, and those being persisted.
+    /// The verified times that were last persisted.
     durable_verified: Arc<VerifiedTimes>,
+    /// The verified times that are being persisted, while a save is in flight.
     saving_verified: Option<VerifiedTimes>,
     needs_save: bool,
     save_at: MonoMicros,
@@ -199,8 +216,8 @@ pub struct Repair {
 }
 
 impl Repair {
-    /// Creates the state machine from the persisted `verified` times. Every node is considered down until
-    /// [`peer_up`](Repair::peer_up).
+    /// Creates the state machine from the persisted `verified` times. Every peer is considered down until
+    /// [`peer_up`](Repair::peer_up) is called for it.
     pub fn new(config: RepairConfig, ring: Arc<Ring>, verified: VerifiedTimes, now: MonoMicros) -> Repair {
         let mut repair = Repair {
             config,
@@ -277,7 +294,7 @@ impl Repair {
         self.ring = ring;
     }
 
-    /// Sets the session interval and the rate, in records per second.
+    /// Sets the interval between sessions, and the rate limit in records per second.
     pub fn set_limits(&mut self, now: MonoMicros, interval: Duration, rate: u32) {
         self.rate_limiter.set_rate(rate);
         self.config.rate = rate;
@@ -323,8 +340,8 @@ impl Repair {
         count
     }
 
-    /// Like [`request`](Repair::request), but between all pairs of live replicas of `slots`. Returns the
-    /// number of those replicas, which may include this node.
+    /// Like [`request`](Repair::request), but also asks the other live replicas of `slots` to compare those
+    /// slots with each other. Returns the number of live replicas, including this node if it is one.
     pub fn request_everywhere(&mut self, slots: &SlotSet, effects: &mut Vec<RepairEffect>) -> usize {
         let mut replicas: BTreeSet<NodeId> = BTreeSet::new();
         slots.iter().for_each(|slot| replicas.extend(self.ring.replicas(slot)));
@@ -337,7 +354,7 @@ impl Repair {
         count
     }
 
-    /// Total bytes of messages received since the start.
+    /// Total bytes of messages received since the process started.
     #[must_use]
     pub fn bytes_received(&self) -> u64 {
         self.totals.bytes_received
@@ -374,7 +391,9 @@ impl Repair {
                     self.verified.record(from, &runs, clock);
                     self.needs_save = true;
                     if pair.requested_slots.is_empty() {
-                        // All requested slots are done. Save at once, since the requester may be waiting.
+                        // All requested slots are done. Save at once: an operator who requested the repair
+                        // may be waiting for it, and a slot counts as verified only once its time is
+                        // persisted.
                         self.save_at = now;
                     }
                 }
@@ -396,7 +415,7 @@ impl Repair {
         Ok(())
     }
 
-    /// Handles the result of a local step; `None` if the store failed.
+    /// Handles the result of a local step. `output` is `None` if the store failed.
     pub fn on_work_done(
         &mut self,
         now: MonoMicros,
@@ -415,7 +434,7 @@ impl Repair {
         self.resume(now, clock, effects);
     }
 
-    /// Handles the result of [`RepairEffect::ReadMarks`]; `None` if the store failed.
+    /// Handles the result of [`RepairEffect::ReadMarks`]. `marks` is `None` if the store failed.
     pub fn on_marks_read(
         &mut self,
         now: MonoMicros,

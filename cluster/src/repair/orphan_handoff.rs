@@ -1,16 +1,20 @@
 //! Handoff of orphaned rows: the rows of slots that are marked for repair on a node that does not replicate
 //! those slots.
 //!
-//! Such a mark arises when the node was a fallback for replicas that were down and had no space for hints, or
-//! when it coordinated a write and no node could be asked to hold a hint. Its rows may then exist nowhere
-//! else, and the replicas of the slot may differ.
+//! Such a mark arises in two cases: the node acted as a fallback for replicas that were down, but had no
+//! space to store a hint; or it coordinated a write and could not ask any node to hold a hint. The rows that
+//! the node holds in such a slot may then exist nowhere else, and the replicas of the slot may differ from
+//! each other.
 //!
-//! The node sends all of its records in these slots to every replica, which stores the rows that it lacks. It
-//! then has every replica mark the slots, so that they run anti-entropy with each other even if this node
-//! fails, and deletes its own rows and marks. The handoff starts once all replicas of a slot are up, except
-//! expired members, which rejoin empty and get the rows from the others. Records with one of this node's own
-//! counter or sibling cells are kept, as in hinted handoff (see [`crate::hints`]); sending them again is
-//! harmless.
+//! The node sends all of its records in these slots to every replica, which stores the rows that it lacks.
+//! The node deletes its own copy of a record once all replicas have stored it. Finally it asks every replica
+//! to mark the slots for repair, so that the replicas run anti-entropy with each other even if this node
+//! fails, and then clears its own marks.
+//!
+//! The handoff starts once all replicas of a slot are up, except expired members, which will rejoin empty
+//! and get the rows from the other replicas. As in [hinted handoff](crate::hints), a record is not deleted if
+//! it has a counter or sibling cell of this process, because the process computes the next row of such a cell
+//! from its local copy. A later handoff may send such a record again, which is harmless.
 
 use std::time::Duration;
 
@@ -26,11 +30,12 @@ use crate::actor::has_own_cell;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// Timeout of a handoff, renewed whenever records or marks are sent.
+/// Timeout of a handoff, which restarts whenever records or marks are sent to a replica.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed handoff.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// The operation whose result a handoff is waiting for.
 #[derive(Debug)]
 enum HandoffStep {
     Idle,
@@ -38,6 +43,7 @@ enum HandoffStep {
     List {
         ranges: Vec<PrefixRange>,
     },
+    /// Reading the records of the listed keys from the local store.
     Load {
         requests: Vec<KeyRequest>,
     },
@@ -46,7 +52,7 @@ enum HandoffStep {
         entries: Vec<KeyRecord>,
         replica_index: usize,
     },
-    /// Having the replica at `replica_index` mark the slots.
+    /// Asking the replica at `replica_index` to mark the slots for repair.
     Mark {
         replica_index: usize,
     },
@@ -55,10 +61,12 @@ enum HandoffStep {
 /// The handoff of a group of slots with the same replicas.
 #[derive(Debug)]
 pub(super) struct OrphanHandoff {
+    /// The slots, each with the timestamp of its repair mark.
     slots: Vec<(Slot, Hlc)>,
     replicas: Vec<NodeId>,
-    /// Ranges not yet listed.
+    /// The ranges of ring positions whose keys have not been listed yet.
     ranges: Vec<PrefixRange>,
+    /// The listed keys whose records have not been read yet.
     requests: TransferQueue,
     step: HandoffStep,
     id: u64,
@@ -81,7 +89,9 @@ impl OrphanHandoff {
 }
 
 impl Repair {
-    /// Starts a handoff for the first group of marked slots whose replicas are all up.
+    /// Starts a handoff for the first orphaned slot whose replicas are all up, together with further orphaned
+    /// slots that have the same replicas. An orphaned slot is a marked slot that this node does not
+    /// replicate.
     pub(super) fn start_handoff(&mut self, now: MonoMicros) {
         if self.orphan_handoff.is_some() || now < self.handoff_paused_until {
             return;
@@ -173,7 +183,7 @@ impl Repair {
         self.on_handoff_output(now, output, effects);
     }
 
-    /// Handles the result of the outstanding step; `None` if it failed or was rejected.
+    /// Handles the result of the outstanding step. `output` is `None` if the step failed or was rejected.
     pub(super) fn on_handoff_output(
         &mut self,
         now: MonoMicros,
@@ -207,7 +217,9 @@ impl Repair {
         }
     }
 
-    /// Sends `entries` to the replica at `replica_index`. After the last replica, deletes them locally.
+    /// Sends `entries` to the replica at `replica_index`. If that index is past the last replica, all
+    /// replicas have the records, so this deletes them locally instead, except those with a cell of this
+    /// process.
     fn send_to_replica(
         &mut self,
         now: MonoMicros,
@@ -231,7 +243,8 @@ impl Repair {
         self.start_handoff_step(Some(replica), RepairWork::Merge(entries), effects);
     }
 
-    /// Has the replica at `replica_index` mark the slots. After the last replica, clears the local marks.
+    /// Asks the replica at `replica_index` to mark the slots for repair. If that index is past the last
+    /// replica, this ends the handoff and clears the local marks instead.
     fn mark_on_replica(&mut self, now: MonoMicros, replica_index: usize, effects: &mut Vec<RepairEffect>) {
         let Some(handoff) = &mut self.orphan_handoff else { return };
         handoff.deadline = now + HANDOFF_TIMEOUT;

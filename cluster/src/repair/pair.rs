@@ -1,4 +1,5 @@
-//! The anti-entropy state of this node and one peer with which it shares slots.
+//! The anti-entropy state that this node keeps for each peer with which it shares slots. The two nodes form a
+//! *pair*, and compare their shared slots in *sessions*.
 
 use std::time::Duration;
 
@@ -8,15 +9,17 @@ use super::session::{PORTION_KEYS_MAX, RepairError, RepairSession};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// Delay of the first session after a start, so that it avoids the startup load.
+/// Delay of a pair's first session, so that the session does not add to the load of a node that has just
+/// started.
 const FIRST_SESSION_DELAY: Duration = Duration::from_secs(5);
-/// Jitter added to that delay, so that pairs do not all start at once.
+/// Upper bound of the jitter that is added to [`FIRST_SESSION_DELAY`], so that pairs do not all start at
+/// once.
 const FIRST_SESSION_JITTER_MS: u64 = 10_000;
-/// Backoff after a pair's first failure; it doubles with each further failure.
+/// The pause after a failed session. It doubles with each consecutive failure, up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_secs(2);
 const BACKOFF_MAX: Duration = Duration::from_secs(120);
 
-/// The outstanding step of a session.
+/// The operation that a session is waiting for. It runs on the local store, on the peer's store, or on both.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OutstandingStep {
     pub(super) id: u64,
@@ -29,24 +32,27 @@ pub(super) struct OutstandingStep {
 #[derive(Debug)]
 pub(super) struct Pair {
     pub(super) is_up: bool,
-    /// Whether this node is the initiator.
+    /// Whether this node is the pair's *initiator*: the one of the two nodes that starts and runs the
+    /// sessions.
     pub(super) is_initiator: bool,
     pub(super) shared_slots: SlotSet,
-    /// Slots to compare ahead of the periodic session.
+    /// Slots to compare as soon as possible, without waiting for the periodic session.
     pub(super) requested_slots: SlotSet,
     /// When the next periodic session over all shared slots is due.
     pub(super) due_at: MonoMicros,
     pub(super) session: Option<RepairSession>,
     pub(super) outstanding: Option<OutstandingStep>,
-    /// End of the backoff.
+    /// After a failed session, no new session starts before this time.
     pub(super) paused_until: MonoMicros,
     pub(super) failures: u32,
     pub(super) last_error: Option<RepairError>,
     /// When the peer was last asked to start a session for `requested_slots`.
     pub(super) requested_at: Option<MonoMicros>,
-    /// When any slots were last verified.
+    /// When a session last finished comparing a group of slots, so that they were known to be in sync.
     pub(super) verified_at: Option<MonoMicros>,
     pub(super) completed_sessions: u64,
+    /// Approximate number of keys in each group of slots (*portion*) that the next session compares together.
+    /// It shrinks after a timeout, and grows again after a completed session.
     pub(super) portion_keys_max: u64,
 }
 
@@ -80,7 +86,8 @@ impl Pair {
         }
     }
 
-    /// Schedules `slots` for a prompt comparison.
+    /// Schedules `slots` to be compared as soon as possible, except those that the running session has yet to
+    /// start on.
     pub(super) fn request(&mut self, slots: &SlotSet) {
         let before = self.requested_slots.len();
         let mut slots = slots.clone();
@@ -93,7 +100,7 @@ impl Pair {
         }
     }
 
-    /// Backs off after a failure.
+    /// Counts a failed session, and delays the next one.
     pub(super) fn back_off(&mut self, now: MonoMicros) {
         let backoff = BACKOFF_MIN.saturating_mul(1 << self.failures.min(10)).min(BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
@@ -101,7 +108,8 @@ impl Pair {
     }
 }
 
-/// Whether `node` initiates the sessions with `peer`. Each node initiates about half of its sessions.
+/// Whether `node` initiates the sessions with `peer`. The choice is pseudorandom, so each node is the
+/// initiator for about half of its peers.
 pub(super) fn is_initiator(node: NodeId, peer: NodeId) -> bool {
     let is_swapped = (node.0 ^ peer.0).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 63 == 1;
     (node < peer) != is_swapped

@@ -1,26 +1,27 @@
-//! The anti-entropy rate limiter: one token bucket for everything that a node sends, receives or lists, as
-//! initiator and on behalf of peers.
+//! The anti-entropy rate limiter: one token bucket for all anti-entropy work of a node, both in the sessions
+//! that the node runs itself and in those that its peers run with it.
 
 use crate::time::MonoMicros;
 
-/// Cost of sending or storing a record, in tokens. Listing a key and comparing a subrange cost a fraction of
-/// it.
+/// Cost of sending or storing a record, in tokens. The configured rate is in records per second, so this cost
+/// is the unit for the two cheaper operations below.
 const RECORD_COST: i64 = 64;
-/// Cost of listing a key, which reads it.
+/// Cost of adding a key to a key list, which requires reading the key from the store.
 const KEY_COST: i64 = 8;
-/// Cost of comparing a subrange, which reads a few digests.
+/// Cost of comparing one subrange of the ring, which requires reading a few Merkle digests.
 const SUBRANGE_COST: i64 = 1;
 /// The bucket's capacity is `rate / BURST_DIVISOR` records, which limits the burst after a pause.
 const BURST_DIVISOR: i64 = 10;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 
-/// A token bucket that can go into debt. A step may start whenever the level is positive, so it may cost more
-/// than the capacity.
+/// A token bucket whose balance can become negative. A step (one operation of a session) may start whenever
+/// the balance is positive, and is then charged in full. Even a step that costs more than the bucket's
+/// capacity can therefore run, and later steps wait correspondingly longer.
 #[derive(Debug)]
 pub(super) struct RateLimiter {
     /// Records per second.
     rate: i64,
-    /// The level, in millionths of a token.
+    /// The balance, in millionths of a token.
     tokens: i64,
     refilled_at: MonoMicros,
 }

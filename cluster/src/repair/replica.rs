@@ -1,13 +1,14 @@
-//! The storage interface of anti-entropy.
+//! The interface through which anti-entropy accesses a node's store.
 
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{Row, StorageError, Store};
 
-/// A store with Merkle trees. The server uses [`Store`]; the simulation substitutes a faulty implementation.
+/// A store with Merkle trees. The server uses [`Store`]; the deterministic simulation substitutes an
+/// implementation that injects faults.
 pub trait ReplicaStore {
-    /// The underlying store, for reads and repair marks.
+    /// The underlying store, for reading keys and records, and for marking slots for repair.
     fn inner(&self) -> &Store;
-    /// The Merkle digests of `ranges`, covering all rows stored before the call.
+    /// The Merkle digests of `ranges`, which reflect all rows that were stored before the call.
     fn digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError>;
     /// Stores rows atomically.
     fn store_rows(&self, rows: &[Row<'_>]) -> Result<(), StorageError>;

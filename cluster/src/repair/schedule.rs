@@ -1,4 +1,8 @@
-//! Schedules anti-entropy sessions, and advances and ends them.
+//! Starts anti-entropy sessions when they are due, advances them, and ends them.
+//!
+//! Of each pair of nodes that share slots, one node, the *initiator*, runs the sessions. A session consists
+//! of *steps*, which are single operations on the store of either node. A slot is *verified* with a peer as
+//! of a certain time if both nodes hold every row that either held at that time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,13 +20,15 @@ use crate::time::MonoMicros;
 
 /// Maximum number of concurrent sessions that a node initiates.
 const SESSIONS_MAX: usize = 4;
-/// Step timeout. A step may have to rehash many keys, and may queue at a peer that serves other nodes.
+/// How long a session waits for the result of a step. The timeout is long because a step may have to rehash
+/// many keys, and may wait in the queue of a peer that is busy with requests from other nodes.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between repeated session requests to an initiator, which may not know yet that it shares the
-/// slots.
+/// How often a node repeats its request that the initiator start a session. The initiator may have ignored
+/// the request, because its ring did not yet show that the two nodes share the slots.
 const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(3);
-/// Step interval with and without work that waits for the rate limiter.
+/// Interval between calls of [`Repair::tick`] while some work is waiting for the rate limiter.
 const STEP_INTERVAL_BUSY: Duration = Duration::from_millis(20);
+/// Interval between calls of [`Repair::tick`] at all other times.
 const STEP_INTERVAL_IDLE: Duration = Duration::from_millis(500);
 
 impl Repair {
@@ -41,7 +47,7 @@ impl Repair {
         self.save_if_due(now, effects);
     }
 
-    /// The maximum delay before the next [`step`](Repair::step). Stepping earlier is harmless.
+    /// The maximum delay before the next call of [`tick`](Repair::tick). Calling it earlier is harmless.
     pub fn next_step_delay(&self) -> Duration {
         if self.is_throttled { STEP_INTERVAL_BUSY } else { STEP_INTERVAL_IDLE }
     }
@@ -80,7 +86,8 @@ impl Repair {
             let mut slots = std::mem::take(&mut pair.requested_slots);
             if !interval.is_zero() && now >= pair.due_at {
                 pair.due_at = now + interval;
-                // Skip slots that were verified recently, before a restart or on request.
+                // Skip the slots that were verified within the last half interval, either before a restart or
+                // in a session that ran on request.
                 let half_interval_ms = u64::try_from(interval.as_millis() / 2).unwrap_or(u64::MAX);
                 let recent = Hlc::from_millis(clock.millis().saturating_sub(half_interval_ms));
                 let mut due = pair.shared_slots.clone();
@@ -89,8 +96,8 @@ impl Repair {
             }
             if !slots.is_empty() {
                 let block_order = BlockOrder::new(self.config.node, peer, self.ring.members());
-                // Generators whose seeds differ in only a few bits start with similar numbers. Forking avoids
-                // that.
+                // Random number generators whose seeds differ in only a few bits start with similar numbers,
+                // so different pairs would shuffle their steps alike. `fork` avoids that.
                 let rng = fastrand::Rng::with_seed(self.config.node.0 ^ peer.0.rotate_left(32)).fork();
                 pair.session = Some(RepairSession::new(slots, block_order, rng, pair.portion_keys_max, now));
                 running += 1;
@@ -98,7 +105,8 @@ impl Repair {
         }
     }
 
-    /// Where the peer is the initiator, asks it to start a session for the requested slots.
+    /// For each pair that has requested slots and whose initiator is the peer, asks the peer to start a
+    /// session for those slots.
     fn request_sessions(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
         let is_due = |pair: &Pair| {
             let is_retry_due = pair.requested_at.is_none_or(|at| now.since(at) >= REQUEST_RETRY_INTERVAL);
@@ -168,7 +176,8 @@ impl Repair {
         }
     }
 
-    /// Handles a peer's reply or rejection.
+    /// Handles a peer's reply to a step. `output` holds the peer's process ID, its clock and the step's
+    /// output, or the reason why the peer rejected the step.
     pub(super) fn on_response(
         &mut self,
         now: MonoMicros,
@@ -226,7 +235,8 @@ impl Repair {
         }
     }
 
-    /// Ends the session with `peer`, if any. Its unfinished slots stay scheduled.
+    /// Ends the session with `peer`, if any. The slots that the session has not finished are scheduled for
+    /// the next one.
     pub(super) fn end_session(
         &mut self,
         now: MonoMicros,
@@ -277,9 +287,12 @@ impl Repair {
         }
     }
 
-    /// Schedules the slots marked for repair, and clears the marks of slots verified since they were marked.
-    /// A slot waits while one of its replicas is down: new marks keep arriving during the outage, and that
-    /// replica is most likely the one that missed rows.
+    /// Schedules sessions for the slots that are marked for repair, and clears the mark of each slot that has
+    /// been verified with all other replicas since it was marked.
+    ///
+    /// A slot is not scheduled while one of its replicas is down. That replica is most likely the one that
+    /// missed rows, and the slot keeps being marked again during the outage, so sessions among the other
+    /// replicas would be wasted.
     pub(super) fn schedule_marked_slots(&mut self, effects: &mut Vec<RepairEffect>) {
         let mut requested: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
         let mut repaired: Vec<(Slot, Hlc)> = Vec::new();

@@ -1,5 +1,7 @@
-//! The responder's side of anti-entropy: runs the individual steps that peers request. It keeps no session
-//! state between steps, and only limits concurrency, queue length and rate.
+//! The responder's side of anti-entropy. The node that runs a session sends its peer, the responder, one
+//! request for each *step*: a single operation on the responder's store. The responder keeps no session state
+//! between steps. It only checks each request, and limits the concurrency, queue length and rate of the
+//! steps.
 
 use std::collections::VecDeque;
 
@@ -13,10 +15,10 @@ use crate::time::MonoMicros;
 
 /// Maximum number of concurrent steps.
 const RUNNING_MAX: usize = 4;
-/// Maximum number of queued steps. A peer runs one session with this node and so has one step outstanding, or
-/// two while it also hands off orphaned rows.
+/// Maximum number of queued steps of all peers together.
 const WAITING_MAX: usize = 1_024;
-/// Maximum number of queued steps per peer.
+/// Maximum number of queued steps per peer. A peer runs at most one session with this node, and so normally
+/// has one step outstanding, or two while it also hands off orphaned rows.
 const WAITING_PER_PEER_MAX: usize = 4;
 
 /// The queue of steps that peers have requested.
@@ -70,8 +72,9 @@ impl Repair {
         self.serve_queued_steps(now, clock, effects);
     }
 
-    /// Authorizes a request. Only another replica of a slot may read its rows. Any member may send rows and
-    /// marks, because it may have been a fallback.
+    /// Whether `from` may request `work`. Only another replica of a slot may read the slot's rows. Any member
+    /// of the ring may send rows of this node's slots, or mark those slots for repair, because that member
+    /// may have acted as a fallback for them.
     fn is_authorized(&self, from: NodeId, work: &RepairWork) -> bool {
         match work {
             RepairWork::Merge(_) | RepairWork::Mark(_) => {

@@ -1,16 +1,20 @@
-//! The initiator's side of an anti-entropy session: two nodes compare their shared slots and send each other
-//! the rows that differ.
+//! An anti-entropy session, in which two nodes compare their shared slots and send each other the rows that
+//! differ. The node that runs the session is the *initiator*. It proceeds in *steps*: operations of limited
+//! size on its own store, on the peer's store, or on both.
 //!
-//! The slots are processed in *portions*. For each portion, both sides compute the Merkle digests of its
-//! ranges. Ranges that differ are split and compared again, depth first, until they hold only a few keys,
-//! which are then listed. Differing keys are transferred in bounded steps, newer rows first.
+//! The slots are processed in groups called *portions*. For each portion, both sides compute the Merkle
+//! digests of its ranges. Ranges that differ are split and compared again, depth first, until they hold only
+//! a few keys. Both sides then list those keys. If a key differs, the side with the newer version sends it
+//! first.
 //!
-//! The steps of one level run in random order. Another session of either node may have reached the same
-//! portion, and if both used the same order, a node that lacks rows would receive them twice.
+//! The subranges that differ after a split are processed in random order, because one of the two nodes may be
+//! comparing the same slots with a third node. If both sessions used the same order, a node that lacks rows
+//! would receive them twice.
 //!
 //! A range is never compared again after its keys are sent, and a key is sent at most once in each direction,
-//! so concurrent writes cannot keep a portion from completing. It is complete when both sides hold everything
-//! that either held at its start. Its slots are then verified as of that time, even if a later portion fails.
+//! so concurrent writes cannot keep a portion from completing. A portion is complete when both sides hold
+//! every row that either held when the portion started. Its slots then count as *verified* as of that start
+//! time, even if a later portion fails.
 
 use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{BucketDigests, ElementId, Hlc, Slot, SlotRun, SlotSet};
@@ -26,10 +30,11 @@ use super::work::{
 };
 use crate::time::MonoMicros;
 
-/// Number of slots in the first portion. A portion never spans blocks.
+/// Number of slots in the first portion. Later portions are sized by the number of keys per slot, but always
+/// lie within one [block](super::block_order) of the ring.
 const FIRST_PORTION_SLOTS: usize = 256;
-/// Approximate number of keys per portion, which bounds the rehashing in one step on either side. Reduced
-/// after a timeout.
+/// Bounds of the target number of keys per portion. The target limits how many keys either side may have to
+/// rehash in one step. It starts at the maximum, and is reduced after a session times out.
 pub(super) const PORTION_KEYS_MAX: u64 = 1 << 16;
 pub(super) const PORTION_KEYS_MIN: u64 = 1 << 10;
 
@@ -62,7 +67,7 @@ pub struct TransferStats {
     pub rows_pulled: u64,
     /// Rows sent to the peer.
     pub rows_pushed: u64,
-    /// Keys that the peer listed.
+    /// Keys in the key lists that the peer sent.
     pub keys_listed: u64,
     /// Ranges whose digests were compared.
     pub ranges_compared: u64,
@@ -94,8 +99,9 @@ pub(super) enum NextAction {
     Done,
 }
 
-/// The outstanding step. A pull is `Fetch` (from the peer), then `Store` (locally). A push is `Load`
-/// (locally), then `Send` (to the peer). See [`TransferQueue`] for the second round.
+/// The outstanding step. To *pull* records, the session runs `Fetch` on the peer and then `Store` locally. To
+/// *push* them, it runs `Load` locally and then `Send` to the peer. If the receiver has rows of a key that
+/// the sender lacks, the key is sent back in a *second round* (see [`TransferQueue`]).
 #[derive(Debug)]
 enum PendingStep {
     Idle,
@@ -104,7 +110,8 @@ enum PendingStep {
         ours: Option<Vec<RangeDigest>>,
         theirs: Option<Vec<RangeDigest>>,
     },
-    /// The initiator lists its keys first, so that it requests no more from the peer than it can compare.
+    /// The initiator lists its keys first, and then asks the peer only for the ranges that fit in its own
+    /// page of key lists.
     ListLocal {
         ranges: Vec<PrefixRange>,
     },
@@ -112,7 +119,8 @@ enum PendingStep {
         ranges: Vec<PrefixRange>,
         ours: Vec<Vec<KeyEntry>>,
     },
-    /// The peer's page covered less than the local one, so the local keys are listed again.
+    /// The peer's page covered fewer ranges than the local one, so the local keys are listed again for those
+    /// ranges.
     ListAgain {
         ranges: Vec<PrefixRange>,
         theirs: Vec<Vec<KeyEntry>>,
@@ -145,7 +153,7 @@ enum PendingStep {
 #[derive(Debug)]
 struct Portion {
     slots: SlotSet,
-    /// The local and the peer's clock, each taken before that side read its rows.
+    /// The local clock (`clock`) and the peer's (`peer_clock`), each taken before that side read any rows.
     clock: Hlc,
     peer_clock: Option<Hlc>,
     /// A stack of pending batches.
@@ -154,8 +162,9 @@ struct Portion {
     pushes: TransferQueue,
     /// A stack of large collections that differ.
     large_keys: Vec<LargeKey>,
-    /// Pending transfers of the current large collection; `true` means a pull.
+    /// Pending element transfers of the current large collection: `true` for a pull, `false` for a push.
     elements: Vec<(ElementsRequest, bool)>,
+    /// The approximate number of keys in the portion, from which the next portion is sized.
     keys: u64,
 }
 
@@ -213,7 +222,8 @@ impl RepairSession {
             || self.portion.as_ref().is_some_and(|portion| portion.slots.contains(slot))
     }
 
-    /// The slots not yet assigned to a portion. The session will cover everything that they hold now.
+    /// The slots not yet assigned to a portion. Their comparison has not started, so it will cover every row
+    /// that they hold now.
     pub(super) fn remaining(&self) -> &SlotSet {
         &self.remaining
     }
@@ -399,7 +409,8 @@ impl RepairSession {
             }
             (PendingStep::ListAgain { ranges, theirs }, WorkOutput::Keys { lists, next }) => {
                 if let Some(next) = next {
-                    // Concurrent writes have pushed the list beyond one page, so retry with smaller ranges.
+                    // After concurrent writes, the list no longer fits in one page, so retry with smaller
+                    // ranges.
                     let (covered, rest) = split_at_page_end(&ranges, Some(next));
                     self.requeue(rest);
                     self.requeue(covered);
@@ -452,7 +463,7 @@ impl RepairSession {
         Ok(Some(NextAction::Run { local, remote: None }))
     }
 
-    /// Sends locally read records to the peer to merge.
+    /// Sends records from the local store to the peer, which merges them into its own store.
     fn send(&mut self, entries: Vec<KeyRecord>, is_second_round: bool) -> Option<NextAction> {
         if entries.is_empty() {
             return None;
@@ -463,8 +474,8 @@ impl RepairSession {
         Some(NextAction::Run { local: None, remote: Some(RepairWork::Merge(entries)) })
     }
 
-    /// Handles one side's bucket digests for `key`. `other_side_digests` holds those of the other side, if
-    /// they have arrived.
+    /// Handles one side's digests of the buckets (groups of elements) of the large collection `key`.
+    /// `other_side_digests` holds those of the other side, if they have arrived.
     fn on_bucket_digests(
         &mut self,
         key: LargeKey,
@@ -475,8 +486,8 @@ impl RepairSession {
         let (Some(other_side_digests), Some(portion)) = (other_side_digests, &mut self.portion) else {
             return self.step = PendingStep::BucketDigests { key, other_side_digests: Some(bucket_digests) };
         };
-        // The side with fewer elements sends first. Otherwise it would send back everything that it had just
-        // received.
+        // The side with fewer elements, and hence fewer buckets, sends first. If it sent second, it would
+        // send back all the elements that it had just received.
         let is_local_smaller = (bucket_digests.0.len() < other_side_digests.0.len()) == is_local;
         let request = ElementsRequest {
             key,
@@ -540,7 +551,7 @@ impl RepairSession {
         }
     }
 
-    /// Queues the ranges that did not fit in the page to be listed next.
+    /// Queues the ranges that did not fit in the last page of key lists, so that they are listed next.
     fn requeue(&mut self, ranges: Vec<PrefixRange>) {
         if let Some(portion) = &mut self.portion {
             let tasks = ranges.into_iter().map(|range| RangeTask::List(range, LISTED_KEYS_MAX as u64));

@@ -1,4 +1,8 @@
 //! Anti-entropy status and statistics for operators.
+//!
+//! Two nodes that share slots form a *pair*. One of them, the *initiator*, runs the sessions in which they
+//! compare those slots. A slot's *verified time* with a peer is the time up to which the two nodes are known
+//! to hold the same rows.
 
 use gyre_storage::{Hlc, Slot};
 
@@ -12,23 +16,23 @@ use crate::time::MonoMicros;
 pub struct RepairTotals {
     /// Sessions that this node initiated and completed.
     pub completed: u64,
-    /// Sessions that it initiated and aborted.
+    /// Sessions that this node initiated and aborted.
     pub failed: u64,
     /// Rows sent to peers.
     pub rows_sent: u64,
     /// Rows received from peers.
     pub rows_received: u64,
-    /// Bytes sent, in messages of all kinds.
+    /// Total size of all anti-entropy messages sent, in bytes.
     pub bytes_sent: u64,
-    /// Bytes received.
+    /// Total size of all anti-entropy messages received, in bytes.
     pub bytes_received: u64,
-    /// Keys compared individually, as initiator.
+    /// Keys compared individually in the sessions that this node initiated.
     pub keys_compared: u64,
-    /// Ranges whose digests were compared, as initiator.
+    /// Ranges whose digests were compared in the sessions that this node initiated.
     pub ranges_compared: u64,
-    /// Steps served for peers.
+    /// Steps (single operations on this node's store) that this node ran at the request of peers.
     pub served: u64,
-    /// Marked slots whose orphaned rows were handed off to their replicas.
+    /// Slots whose orphaned rows this node has handed off to the slots' replicas.
     pub orphaned_slots: u64,
 }
 
@@ -46,7 +50,7 @@ impl RepairTotals {
 pub enum PairState {
     /// A session is running.
     Running {
-        /// Slots compared.
+        /// Number of slots that the session has finished comparing.
         done: usize,
         /// Total number of slots in the session.
         total: usize,
@@ -66,11 +70,11 @@ pub enum PairState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PairStatus {
     pub peer: NodeId,
-    /// Whether this node initiates their sessions.
+    /// Whether this node initiates the sessions with `peer`.
     pub is_initiator: bool,
     /// Number of shared slots.
     pub slots: usize,
-    /// Number of slots scheduled for a prompt comparison.
+    /// Number of slots scheduled to be compared as soon as possible, ahead of the periodic session.
     pub requested_slots: usize,
     /// The current activity.
     pub state: PairState,
@@ -80,9 +84,11 @@ pub struct PairStatus {
     pub failures: u32,
     /// Why the last session was aborted, if it was.
     pub error: Option<RepairError>,
-    /// Milliseconds since any slots were last verified; `None` if none have been since the start.
+    /// Milliseconds since the comparison of any slot with `peer` last completed; `None` if none has completed
+    /// since this process started.
     pub verified_ms_ago: Option<u64>,
-    /// The oldest verified time and its slot. [`Hlc::ZERO`] means never verified.
+    /// The oldest verified time among the shared slots, and the slot that has it. [`Hlc::ZERO`] means that
+    /// the slot has never been compared with `peer`.
     pub oldest: (Hlc, Slot),
 }
 
@@ -94,7 +100,7 @@ pub struct RepairStatus {
     pub totals: RepairTotals,
     /// Number of slots marked for repair on this node.
     pub marked: usize,
-    /// Number of queued steps requested by peers.
+    /// Number of steps that peers have requested and that are still queued.
     pub waiting: usize,
 }
 

@@ -1,4 +1,5 @@
-//! The queue of keys to transfer in one direction, in steps of bounded size.
+//! The queue of keys that an anti-entropy session still has to transfer in one direction between its two
+//! nodes. The session takes a limited number of keys from the queue for each of its steps.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -7,11 +8,12 @@ use gyre_storage::tree::PrefixRange;
 use super::compare::split_at_page_end;
 use super::work::{KeyRecord, KeyRequest, PageEnd, RECORDS_MAX};
 
-/// Keys to transfer in one direction. In the first round, the side with the newer version sends its rows. If
-/// the receiver reports that it has rows that the sender lacks, the key is sent back in the second round.
-/// There is no third round.
+/// Keys to transfer in one direction. A key is transferred in at most two rounds. In the first round, the
+/// node with the newer version of the key sends its rows. If the receiver has rows of that key that the
+/// sender lacks, it sends its own rows back in the second round.
 #[derive(Debug, Default)]
 pub(super) struct TransferQueue {
+    /// Each request, with whether it belongs to the second round.
     requests: VecDeque<(KeyRequest, bool)>,
 }
 
@@ -26,13 +28,13 @@ impl TransferQueue {
         self.requests.extend(requests.into_iter().map(|request| (request, true)));
     }
 
-    /// Requeues keys that did not fit in a step.
+    /// Puts keys that did not fit in a step back at the front of the queue.
     pub(super) fn requeue(&mut self, requests: Vec<KeyRequest>, is_second_round: bool) {
         requests.into_iter().rev().for_each(|request| self.requests.push_front((request, is_second_round)));
     }
 
-    /// Takes the keys for the next step, all from the same round, and returns whether that is the second
-    /// round.
+    /// Takes the keys for the next step, all from the same round, and returns them together with whether they
+    /// belong to the second round. Returns `None` if the queue is empty.
     pub(super) fn take(&mut self) -> Option<(Vec<KeyRequest>, bool)> {
         let &(_, is_second_round) = self.requests.front()?;
         let (mut taken, mut capacity) = (Vec::new(), RECORDS_MAX);
@@ -50,7 +52,8 @@ impl TransferQueue {
     }
 }
 
-/// The part of `requests` that remains after a page that returned `entries` and ended at `next`.
+/// The requests for the keys that still have to be fetched, after `requests` were answered with a page of
+/// records that contains `entries` and ends at `next`.
 pub(super) fn remaining_requests(
     requests: &[KeyRequest],
     next: Option<PageEnd>,

@@ -1,13 +1,17 @@
-//! *Verified times*: for each slot and peer, a time such that both replicas now hold everything that either
-//! held before it.
+//! *Verified times*, which record how recently anti-entropy has synchronized this node with each peer. The
+//! verified time of a slot and a peer is a timestamp such that both nodes now hold every row of the slot that
+//! either of them held before that timestamp.
+//!
+//! The times are persisted as one metadata record:
 //!
 //! ```text
 //! record   version u8 = 1 | count u32 × { node u64 | first slot u16 | last slot u16 | clock u64 }
 //! ```
 //!
-//! A verified time is the lower of the two nodes' hybrid logical clocks when the comparison of the slot
-//! started, before either read its rows. It does not cover rows that had reached neither node by then,
-//! however old their versions: hints and in-flight writes.
+//! To obtain a verified time, both nodes read their hybrid logical clocks when they start to compare the
+//! slot, before either reads its rows. The lower reading is the verified time. It says nothing about rows
+//! that had reached neither node by then, however old their versions are, such as rows that were still in
+//! flight or were waiting on a hint holder.
 
 use std::collections::BTreeMap;
 
@@ -24,14 +28,15 @@ const ENTRY_BYTES: usize = 8 + 2 + 2 + 8;
 /// The verified times of one slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedSlot {
-    /// The other replicas of the slot, each with its verified time; [`Hlc::ZERO`] if the pair has never
-    /// compared the slot.
+    /// The other replicas of the slot, each with its verified time. The time is [`Hlc::ZERO`] if this node
+    /// has never compared the slot with that replica.
     pub peers: Vec<(NodeId, Hlc)>,
 }
 
 impl VerifiedSlot {
-    /// The time up to which the slot is verified against every other replica. [`Hlc::ZERO`] if any has never
-    /// been compared; the maximum timestamp if there is no other replica.
+    /// The time up to which the slot is verified against every other replica. It is [`Hlc::ZERO`] if the slot
+    /// has never been compared with one of those replicas, and the maximum timestamp if there is no other
+    /// replica.
     pub fn min_time(&self) -> Hlc {
         self.peers.iter().map(|&(_, clock)| clock).min().unwrap_or(Hlc(u64::MAX))
     }
@@ -43,7 +48,7 @@ impl VerifiedSlot {
 pub struct VerifiedTimes(BTreeMap<NodeId, Vec<(SlotRun, Hlc)>>);
 
 impl VerifiedTimes {
-    /// Records that `runs` are in sync with `peer` as of `clock`.
+    /// Records that the slots in `runs` are in sync with `peer` as of `clock`.
     pub fn record(&mut self, peer: NodeId, runs: &[SlotRun], clock: Hlc) {
         let peer_runs = self.0.entry(peer).or_default();
         for &run in runs {
@@ -72,7 +77,7 @@ impl VerifiedTimes {
         SlotSet::of(&recent.map(|&(run, _)| run).collect::<Vec<SlotRun>>())
     }
 
-    /// The oldest verified time with `peer` among `slots`, and its slot.
+    /// The oldest verified time with `peer` among `slots`, and the slot that has that time.
     pub fn oldest(&self, peer: NodeId, slots: &SlotSet) -> Option<(Hlc, Slot)> {
         let mut unverified = slots.clone();
         unverified.subtract(&self.slots_verified_since(peer, Hlc::ZERO));
@@ -84,8 +89,9 @@ impl VerifiedTimes {
         runs.iter().filter_map(|&(run, clock)| Some((clock, first(run)?))).min()
     }
 
-    /// Drops the times of slots that `node` no longer shares with a peer. A peer that becomes a replica again
-    /// must be verified again.
+    /// Drops the verified time of every slot and peer for which `node` and the peer are no longer both
+    /// replicas. If the peer later becomes a replica of the slot again, the slot must be compared with it
+    /// again.
     pub fn retain_replicas(&mut self, ring: &Ring, node: NodeId) {
         for (&peer, runs) in &mut self.0 {
             let mut retained = Vec::new();
@@ -142,7 +148,7 @@ impl VerifiedTimes {
 /// Raises the times of the slots in `run` to at least `clock`.
 fn raise(runs: &mut Vec<(SlotRun, Hlc)>, run: SlotRun, clock: Hlc) {
     let (first, last) = (u32::from(run.first), u32::from(run.last));
-    // The first slot of the run that is not in `raised` yet.
+    // The first slot of `run` that has not been added to `raised` yet.
     let mut next = first;
     let mut raised = Vec::with_capacity(runs.len() + 2);
     for (existing, existing_time) in std::mem::take(runs) {
@@ -164,7 +170,8 @@ fn raise(runs: &mut Vec<(SlotRun, Hlc)>, run: SlotRun, clock: Hlc) {
     *runs = raised;
 }
 
-/// Appends the run `first..=last`, unless it is empty.
+/// Appends the slots `first..=last` with the time `clock`, unless that range is empty. Extends the last run
+/// instead if it is adjacent and has the same time.
 fn push_run(runs: &mut Vec<(SlotRun, Hlc)>, first: u32, last: u32, clock: Hlc) {
     let (Ok(first), Ok(last)) = (Slot::try_from(first), Slot::try_from(last)) else { return };
     if first > last {

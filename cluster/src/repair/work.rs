@@ -1,5 +1,10 @@
-//! The storage operations of an anti-entropy session. Each step is stateless; the initiator runs it locally
-//! or requests it from the peer.
+//! The storage operations of an anti-entropy session. A session is a sequence of steps, and no step keeps
+//! state for the next. The node that initiated the session either runs a step locally or asks the peer to run
+//! it.
+//!
+//! A *prefix* is the first 32 bits of a key's ring position, and a *range* is a range of prefixes. A *large*
+//! collection is one that is too big to send whole. Its elements are grouped into *buckets*, and only the
+//! buckets whose digests differ between the replicas are sent.
 
 use gyre_storage::tree::{KeyState, PrefixRange, RangeDigest};
 use gyre_storage::{
@@ -15,21 +20,21 @@ pub(super) const SPLITS_MAX: usize = 128;
 pub(super) const PARTS_MAX: u8 = 16;
 /// Maximum number of ranges whose keys are listed in one step.
 pub(super) const LISTS_MAX: usize = 128;
-/// Soft limit on the keys listed in one step: a list never ends between two keys with the same prefix (ring
-/// position).
+/// Soft limit on the keys listed in one step: a list never ends between two keys with the same prefix.
 pub(super) const LISTED_KEYS_MAX: usize = 512;
-/// Hard limit on the keys accepted in a peer's list. Few keys share a prefix unless they were crafted to.
+/// Hard limit on the keys accepted in a peer's list. It is far above the soft limit, because many keys can
+/// share a prefix if a client has deliberately chosen names whose hashes collide.
 pub(super) const KEYS_ACCEPTED_MAX: usize = 64 * LISTED_KEYS_MAX;
 /// Maximum number of records sent in one step.
 pub(super) const RECORDS_MAX: usize = 256;
-/// Maximum number of slots marked in one step.
+/// Maximum number of slots marked for repair in one step.
 pub(super) const MARKS_MAX: usize = 1_024;
 /// Soft limit on the record bytes in one step. A larger record is sent alone.
 pub(super) const BYTES_MAX: usize = 256 << 10;
 /// Soft limit on the memory used by the elements of one step, in bytes.
 const ELEMENTS_BYTES_MAX: usize = 4 << 20;
 
-/// A range divided into equal subranges.
+/// A range divided into equal subranges, its *parts*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Split {
     pub range: PrefixRange,
@@ -44,21 +49,22 @@ impl Split {
     }
 }
 
-/// Divides `range` into `parts` ascending subranges of equal length, up to rounding.
+/// Divides `range` into `count` ascending subranges of equal length, up to rounding.
 pub(super) fn parts_of(range: PrefixRange, parts: u64) -> impl Iterator<Item = PrefixRange> {
     let length = range.end - range.from;
     let boundary = move |part: u64| range.from + length * part / parts;
     (0..parts).map(move |part| PrefixRange { from: boundary(part), end: boundary(part + 1) })
 }
 
-/// An entry of a key list.
+/// The summary of one key in the list that [`RepairWork::Keys`] produces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyEntry {
-    /// The hash of database and key.
+    /// The hash of the key's database number and name.
     pub hash: u64,
-    /// The digest of its state: equal for equal states.
+    /// The digest of the key's record ([`Record::state_digest`]). Replicas that agree on the key compute the
+    /// same digest.
     pub digest: u64,
-    /// The newest version of any of its rows.
+    /// The newest version of any of the key's rows.
     pub newest: Version,
     /// Whether the key holds a large collection.
     pub is_large: bool,
@@ -70,7 +76,8 @@ impl KeyEntry {
     }
 }
 
-/// The end of a page within a list of ranges. The page covers everything before `prefix` in range `index`.
+/// The position in a list of ranges at which a page of results ends. The page covers all ranges before
+/// `index`, and the prefixes below `prefix` in the range at `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PageEnd {
     /// Index of the range in the list.
@@ -79,11 +86,12 @@ pub struct PageEnd {
     pub prefix: u64,
 }
 
-/// A request for keys of one range, identified by their hashes in ascending order.
+/// A request for some of the keys in one range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyRequest {
     /// The range that contains the keys.
     pub range: PrefixRange,
+    /// The hashes of the requested keys, in ascending order.
     pub hashes: Vec<u64>,
 }
 
@@ -116,7 +124,7 @@ pub struct ElementsRequest {
 pub struct KeyRecord {
     pub db: u8,
     pub key: Vec<u8>,
-    /// The newest row of each of its cells.
+    /// The newest row of each of the key's cells.
     pub record: Record,
 }
 
@@ -151,9 +159,11 @@ pub enum RepairWork {
     Elements(ElementsRequest),
     /// Read the records of these keys, up to a byte limit.
     Fetch(Vec<KeyRequest>),
-    /// Merge these records, and report the keys for which this node has additional rows.
+    /// Merge these records into the local store, and report the keys for which this node has rows that the
+    /// given record lacks.
     Merge(Vec<KeyRecord>),
-    /// Mark these slots for repair: some node has missed rows in them, up to these timestamps.
+    /// Mark these slots for repair. Some replica of each slot has missed rows, none of which is newer than
+    /// the timestamp that accompanies the slot.
     Mark(Vec<(Slot, Hlc)>),
 }
 
@@ -184,10 +194,10 @@ pub enum WorkOutput {
         /// The end of the page; `None` if it covers all requested keys.
         next: Option<PageEnd>,
     },
-    /// The records are stored. Holds the indexes of those for which this node has rows that the sender
-    /// lacked.
+    /// The records are stored. The list holds the index of each record whose key has rows on this node that
+    /// the sender lacks.
     Merged(Vec<u16>),
-    /// The slots are marked.
+    /// The slots are marked for repair.
     Marked,
 }
 
@@ -263,7 +273,8 @@ fn list_keys(store: &Store, ranges: &[PrefixRange]) -> Result<WorkOutput, Storag
         remaining = remaining.saturating_sub(page.states.len());
         let mut list: Vec<KeyEntry> = page.states.iter().map(KeyEntry::of).collect();
         list.sort_unstable_by_key(|entry| entry.hash);
-        // Only crafted keys share a prefix in such numbers. Those with the highest hashes are not compared.
+        // The list exceeds this limit only if a client has deliberately given many keys the same prefix. The
+        // keys with the highest hashes are then left out, and so are not compared.
         list.truncate(KEYS_ACCEPTED_MAX - LISTED_KEYS_MAX);
         lists.push(list);
         if let Some(prefix) = page.next {
@@ -314,10 +325,11 @@ fn fetch(store: &Store, requests: &[KeyRequest]) -> Result<WorkOutput, StorageEr
     Ok(WorkOutput::Records { entries, next: None })
 }
 
-/// Stores the rows that are missing locally. Concurrent writes need no coordination, because the order in
-/// which rows are stored does not matter.
+/// Stores the rows of `entries` that are missing locally, and returns the indexes for [`WorkOutput::Merged`].
+/// Concurrent writes need no coordination, because the order in which rows are stored does not matter.
 fn merge(store: &impl ReplicaStore, entries: &[KeyRecord]) -> Result<Vec<u16>, StorageError> {
-    // For a large collection that is not in memory, assume that each side lacks all of the other's elements.
+    // The elements of a large collection that is not in memory are not read. Assume instead that each node
+    // lacks all of the other's elements.
     let read = |entry: &KeyRecord| match store.inner().read_for_repair(entry.key())? {
         Some(record) => Ok((record, false)),
         None => Ok((

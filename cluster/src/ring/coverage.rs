@@ -4,7 +4,7 @@ use super::{Ring, quorum};
 use crate::node::NodeId;
 use gyre_storage::SLOTS;
 
-/// Slot counts by level of availability.
+/// The number of slots at each level of availability.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
     /// Slots that have a preference list.
@@ -13,7 +13,7 @@ pub struct Coverage {
     pub ok: u32,
     /// Slots that keep their majority if any one more replica fails.
     pub redundant: u32,
-    /// Slots with a live replica but no majority, which are available at ONE only.
+    /// Slots with a live replica but no majority, which are available only at consistency level ONE.
     pub minority: u32,
     /// Slots without any live replica.
     pub lost: u32,
@@ -34,7 +34,7 @@ impl Coverage {
 }
 
 impl Ring {
-    /// Computes slot availability for the nodes that satisfy `is_live`.
+    /// Computes the availability of the slots, given that exactly the nodes that satisfy `is_live` are up.
     #[must_use]
     pub fn coverage(&self, is_live: impl Fn(NodeId) -> bool) -> Coverage {
         let mut coverage = Coverage::default();

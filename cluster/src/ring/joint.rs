@@ -10,8 +10,8 @@ use crate::node::NodeId;
 impl Ring {
     /// The joint ring of this ring and `next`.
     ///
-    /// Each preference list has this ring's replicas in order, followed by those that only `next` has.
-    /// [`Ring::owner_masks`] distinguishes them.
+    /// Each preference list has this ring's replicas in order, followed by the replicas that only `next` has.
+    /// [`Ring::owner_masks`] tells which of the two rings each replica belongs to.
     #[must_use]
     pub fn joined_with(&self, next: &Ring) -> Ring {
         let members: BTreeSet<NodeId> = self.members.iter().chain(&next.members).copied().collect();
@@ -51,6 +51,7 @@ impl Ring {
         })
     }
 
+    /// This ring's vnodes, with their member indexes changed to refer to the sorted list `members`.
     fn vnodes_among<'a>(&'a self, members: &'a [NodeId]) -> impl Iterator<Item = Vnode> + 'a {
         self.vnodes.iter().filter_map(|vnode| {
             let node = self.members.get(vnode.member as usize)?;
@@ -60,7 +61,8 @@ impl Ring {
     }
 }
 
-/// The owners in `old`, then those only in `new`.
+/// The joint preference list of a slot, with its masks: the owners in `old`, then those that are only in
+/// `new`.
 fn join(old: &[NodeId], new: &[NodeId]) -> (Vec<NodeId>, OwnerMasks) {
     let added = new.iter().filter(|node| !old.contains(node));
     let list: Vec<NodeId> = old.iter().chain(added).copied().take(PREFERENCE_LIST_LEN_MAX).collect();

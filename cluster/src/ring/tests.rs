@@ -1,4 +1,4 @@
-//! Ring tests: placement is deterministic and balanced, and membership changes move as little as possible.
+//! Ring tests: placement is deterministic and balanced, and membership changes move as few slots as possible.
 
 use std::collections::BTreeSet;
 
@@ -39,8 +39,9 @@ fn mean_imbalance(nodes: u64) -> f64 {
 
 #[test]
 fn primary_load_is_balanced_within_the_design_bounds() {
-    // A model made during the design measured, with 8 seeds, 1.09, 1.16 and 1.25 at 6, 12 and 30 nodes. With
-    // 64 seeds, this ring has 1.077, 1.109, 1.135, 1.170 and 1.194 at 3, 6, 12, 30 and 50 nodes.
+    // For comparison, a model of the placement that was written when the ring was designed had a mean
+    // imbalance of 1.09, 1.16 and 1.25 at 6, 12 and 30 nodes, over 8 seeds. Over 64 seeds, the real ring has
+    // a mean imbalance of 1.077, 1.109, 1.135, 1.170 and 1.194 at 3, 6, 12, 30 and 50 nodes.
     for (nodes, bound) in [(3, 1.10), (6, 1.16), (12, 1.18), (30, 1.22), (50, 1.25)] {
         let mean = mean_imbalance(nodes);
         println!("{nodes} nodes: max/mean primary load {mean:.3}");
@@ -103,15 +104,15 @@ fn ranges_are_maximal_and_cover_every_slot_once() {
     for pair in ring.primary_ranges().windows(2) {
         assert_ne!(pair[0].primary(), pair[1].primary());
     }
-    // A model made during the design had 731 ranges at 6 nodes.
+    // The bounds are based on a model of the placement, which had 731 primary ranges at 6 nodes.
     assert!((600..900).contains(&ring.primary_ranges().len()));
     assert_eq!(Ring::build(&members(4, 3), 3).replica_set_ranges().len(), 1);
 }
 
 #[test]
 fn slot_placement_matches_its_pinned_hash() {
-    // Different builds of Gyre in one cluster must agree on every slot. Changing this test's numbers means a
-    // new ring version.
+    // Different builds of Gyre in one cluster must agree on the replicas of every slot. A change that alters
+    // this hash is therefore an incompatible new version of the placement algorithm.
     let fixed: Vec<RingMember> = (1..=5).map(|i| RingMember::new(NodeId(i), VNODES_DEFAULT)).collect();
     let ring = Ring::build(&fixed, 3);
     let bytes: Vec<u8> =
@@ -185,7 +186,7 @@ proptest! {
         for slot in 0..SLOTS {
             let retained: Vec<NodeId> =
                 large.replicas(slot).iter().copied().filter(|&node| node != joined.id).collect();
-            prop_assert_eq!(&retained[..], &small.replicas(slot)[..retained.len()], "others keep their order");
+            prop_assert_eq!(&retained[..], &small.replicas(slot)[..retained.len()], "the other nodes keep their order");
             moved += large.replicas(slot).len() - retained.len();
         }
         prop_assert_eq!(moved, large.ownership(joined.id).replica_slots as usize);

@@ -8,7 +8,8 @@ use gyre_storage::ChunkedString;
 use super::edit::{StringEditor, check_length};
 use super::{RmwEffect, RmwError, RmwReply, STRING_BYTES_MAX};
 
-/// The position and type of an integer within a string. Its most significant bit comes first.
+/// The position and type of an integer within a string. The integer is stored with its most significant bit
+/// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BitField {
     /// Whether the integer is signed, in two's complement.
@@ -66,7 +67,8 @@ impl BitField {
         BitField { offset: self.offset % 8, ..self }.get(&string.get(first..end))
     }
 
-    /// The 16 bytes that start at the field's first byte. The widest field spans nine of them.
+    /// The 16 bytes that start at the field's first byte. They always contain the whole field, which spans at
+    /// most nine bytes.
     fn window(self, string: &[u8]) -> i128 {
         let mut window = [0; 16];
         let from = usize::try_from(self.offset / 8).ok().and_then(|at| string.get(at..)).unwrap_or_default();
@@ -133,8 +135,8 @@ impl BitStep {
         })
     }
 
-    /// Runs the subcommand on `string`, which must contain the whole field if it is written. Returns `None` if
-    /// the result overflows under [`Overflow::Fail`].
+    /// Runs the subcommand on `string`. If the subcommand writes, `string` must be long enough to contain the
+    /// whole field. Returns `None` if the result overflows under [`Overflow::Fail`].
     fn run(self, string: &mut [u8]) -> Option<i64> {
         let BitStep { field, action, overflow, operand } = self;
         let old = field.get(string);
@@ -167,7 +169,7 @@ pub(super) fn run(string: &StringEditor<'_>, steps: &[BitStep]) -> Result<RmwEff
     let ranges: Vec<_> = ranges.map(|(start, end)| start.min(length)..end.min(length)).collect();
     let (row, replies) = string.edit_ranges(&ranges, |bytes, locate| {
         let run = |(step, range): (&BitStep, &Range<usize>)| {
-            // A field beyond the end of the string is only read, and reads as zeros.
+            // Only a `GET` can refer to a field beyond the end of the padded string. It reads zeros.
             let start = if range.is_empty() { bytes.len() } else { locate(range.start) };
             let field = BitField { offset: start as u64 * 8 + step.field.offset % 8, ..step.field };
             BitStep { field, ..*step }.run(bytes).map_or(CollectionReply::Nil, CollectionReply::Integer)
@@ -178,7 +180,7 @@ pub(super) fn run(string: &StringEditor<'_>, steps: &[BitStep]) -> Result<RmwEff
     Ok(RmwEffect { row, reply, sibling_alert: None })
 }
 
-/// Never saturates, because a field's value fits in 64 signed bits.
+/// Converts a field's value to `i64`. The value always fits, because an unsigned field has at most 63 bits.
 fn to_i64(value: i128) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
@@ -236,7 +238,8 @@ mod tests {
     }
 
     proptest! {
-        /// A field's value equals its bits read one by one, and writing it leaves all other bits unchanged.
+        /// Reading a field gives the same number as reading its bits one by one, and writing a field leaves
+        /// all other bits unchanged.
         #[test]
         fn fields_match_a_bit_by_bit_model(start in prop::collection::vec(any::<u8>(), 20), step in any_step()) {
             let bits = |string: &[u8]| -> Vec<bool> {

@@ -1,5 +1,6 @@
 //! Causal contexts, which record the writes to a key that a client has seen. VC.GET returns a context as an
-//! opaque token, and the client passes it to VC.SET or VC.DEL.
+//! opaque string, called a *token* here (unrelated to the tokens of the ring), and the client passes the
+//! token to VC.SET or VC.DEL.
 //!
 //! ```text
 //! token     base64url (RFC 4648, no padding) of
@@ -7,9 +8,10 @@
 //! context   base (hlc u64, node u64) | version vector (see storage/src/siblings/wire.rs)
 //! ```
 //! Integers are little-endian. The key tag is a hash of the key and its database. The checksum is a hash of
-//! the cluster ID and all other fields. A token that is truncated, corrupt, forged or from another cluster is
+//! the cluster ID and all other fields. A token that is truncated, corrupt or from another cluster is
 //! therefore rejected, and a token for another key gets a distinct error. The checksum is not a signature: a
-//! client that knows the cluster ID can compute it, but such a client could just as well delete the key.
+//! client that knows the cluster ID can forge a valid token. That gains the client nothing, because a forged
+//! token can only remove siblings, and the client could just as well delete the key.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -18,7 +20,7 @@ use gyre_storage::siblings::VersionVector;
 use gyre_storage::{Hlc, KeyRef, Record, Version};
 
 const FORMAT: u8 = 1;
-/// The size of the format, the key tag and the checksum.
+/// The size of a token's header, which consists of the format byte, the key tag and the checksum.
 const HEADER_BYTES: usize = 13;
 /// Maximum length of a token. It is enough for a version vector with the maximum number of actors.
 pub const TOKEN_BYTES_MAX: usize = 24 * 1024;
@@ -26,7 +28,7 @@ pub const TOKEN_BYTES_MAX: usize = 24 * 1024;
 /// The writes to a key that a client has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CausalContext {
-    /// The version of the register that the observed siblings were based on.
+    /// The base of the siblings that the client has seen: the version of the register that they build on.
     pub base: Version,
     /// The writes that the client has seen.
     pub seen: VersionVector,
@@ -107,7 +109,8 @@ impl CausalContext {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(BadContext::Corrupt);
         }
-        // The decoder rejects padding and trailing bits, so each context has exactly one token.
+        // The base64 decoder rejects padding and nonzero trailing bits, so each context has exactly one
+        // token.
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).map_err(|_| BadContext::Corrupt)?;
         let (header, context) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(BadContext::Corrupt)?;
         let [format, a, b, c, d, checksum_bytes @ ..] = *header;
@@ -121,7 +124,7 @@ impl CausalContext {
         if tag != key_tag(key) {
             return Err(BadContext::WrongKey);
         }
-        // An empty context is always issued as the empty token.
+        // An empty context is always issued as the empty token, so any other encoding of it is corrupt.
         CausalContext::decode(context).and_then(|context| match context.is_empty() {
             true => Err(BadContext::Corrupt),
             false => Ok(context),
@@ -135,6 +138,7 @@ fn key_tag(key: KeyRef<'_>) -> u32 {
     murmur3_128(&[&[key.db], key.key].concat()) as u32
 }
 
+/// A hash of the cluster ID and of all fields of a token other than the checksum itself.
 #[expect(clippy::cast_possible_truncation, reason = "truncating a hash is intended")]
 fn checksum(cluster_id: u128, tag: u32, context: &[u8]) -> u64 {
     murmur3_128(&[&cluster_id.to_le_bytes(), &tag.to_le_bytes()[..], &[FORMAT], context].concat()) as u64

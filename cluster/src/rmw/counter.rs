@@ -5,10 +5,12 @@ use gyre_storage::{Cell, Record, StringEncoding, UnixMillis, ValueView, parse_in
 use super::{LiveValue, NewBody, NewRow, RmwEffect, RmwError, RmwReply};
 use gyre_collections::extended::Extended;
 
-/// Adds `deltas` in order to the actor's counter cell. Returns one row for all of them, and a reply for each.
+/// Adds `deltas` in order to the actor's counter cell. Returns one row that combines all deltas, and one
+/// reply per delta.
 ///
 /// A counter cell cannot be based on an expired register, so incrementing an expired key writes a new
-/// register, like SET. So does incrementing a key with siblings, starting from the newest sibling's value.
+/// register, like SET. Incrementing a key with siblings also writes a new register, which holds the newest
+/// sibling's value plus the deltas.
 pub(super) fn add_all(
     deltas: impl ExactSizeIterator<Item = i64>,
     record: &Record,
@@ -39,7 +41,7 @@ fn current_value(record: &Record, now: UnixMillis) -> Result<i64, RmwError> {
     }
 }
 
-/// The row that increments `record` by `delta`, to `value`.
+/// The row that adds `delta` to the key in `record`. `value` is the key's value after the addition.
 fn increment_row(record: &Record, now: UnixMillis, actor: u64, (value, delta): (i64, i64)) -> NewRow {
     if record.has_siblings() || record.has_expired(now) {
         let expiry = record.expiry(now);
@@ -48,7 +50,8 @@ fn increment_row(record: &Record, now: UnixMillis, actor: u64, (value, delta): (
     }
     let base = record.base();
     let own_cell = record.active_counters().find(|cell| cell.actor == actor);
-    // This actor's sum may wrap even if the value does not: the other actors' sums compensate, modulo 2^64.
+    // This actor's sum may overflow even though the key's value does not, for example if other actors have
+    // decremented the key. Wrapping is harmless, because the sums of all actors are added modulo 2^64.
     let sum = own_cell.map_or(0, |cell| cell.sum).wrapping_add(delta);
     NewRow { cell: Cell::Counter { actor }, body: NewBody::Counter { base, sum }, expiry: None }
 }

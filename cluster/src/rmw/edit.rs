@@ -1,4 +1,9 @@
-//! In-place edits of strings: APPEND, SETRANGE, SETBIT, and the editor that BITFIELD also uses.
+//! In-place edits of strings: APPEND, SETRANGE and SETBIT. These commands and BITFIELD all use
+//! [`StringEditor`].
+//!
+//! A short string is rewritten whole. A long string is stored as *chunks* of [`CHUNK_BYTES`] each, which are
+//! elements like those of a collection. An edit of a long string is a [`Patch`]: one row that carries the
+//! changed chunks.
 
 use std::ops::Range;
 
@@ -8,17 +13,18 @@ use gyre_storage::{
 
 use super::{LiveValue, NewRow, RmwEffect, RmwError, RmwReply, STRING_BYTES_MAX, elements, length_reply};
 
-/// A longer string is split into chunks by its first in-place edit. Later edits write only the chunks that
-/// they touch.
+/// A string longer than this is split into chunks by its first in-place edit. Later edits write only the
+/// chunks that they touch.
 const UNCHUNKED_BYTES_MAX: usize = 64 << 10;
 
 /// Edits the string value of a key in place.
 pub(super) struct StringEditor<'a> {
     record: &'a Record,
-    /// The value if it is a plain string (without counters, siblings or HyperLogLog additions), or an empty
-    /// string if the key does not exist.
+    /// The key's value if it is a plain string (without counters, siblings or elements added by PFADD), an
+    /// empty string if the key does not exist, and otherwise `None`.
     text: Option<ChunkedString<'a>>,
-    /// The whole value, unless it is a plain string that is long enough to be edited in chunks.
+    /// The whole value, for an edit that rewrites it. `None` if the key does not exist, or if it holds a
+    /// plain string that is long enough to be edited in chunks.
     live: Option<LiveValue<'a>>,
     exists: bool,
     now: UnixMillis,
@@ -40,7 +46,7 @@ impl<'a> StringEditor<'a> {
     }
 
     /// Calls `write` on the bytes in `range`, after padding the string with zeros if it is too short. Returns
-    /// the row that records the edit, if anything changed, and the result of `write`.
+    /// the row that records the edit (`None` if nothing changed), and the result of `write`.
     pub(super) fn edit<R>(
         &self,
         range: Range<usize>,
@@ -103,7 +109,8 @@ impl<'a> StringEditor<'a> {
                 + offset % CHUNK_BYTES
         };
         let result = write(&mut bytes, &locate);
-        // Missing chunks read as zeros, so only the changed chunks and the last one need to be written.
+        // Write only the changed chunks and the last chunk, which determines the string's length. Padding
+        // need not be written, because a missing chunk reads as zeros.
         let (mut patch, mut is_changed) = (Patch::default(), false);
         for (&index, chunk) in indexes.iter().zip(bytes.chunks(CHUNK_BYTES)) {
             let (is_modified, is_last) = (*old(index) != *chunk, index * CHUNK_BYTES + chunk.len() == length);
@@ -118,8 +125,10 @@ impl<'a> StringEditor<'a> {
         if self.record.has_expired(self.now) {
             elements::clear_expired(&mut patch, self.record);
         } else if self.exists && !text.is_in_chunks() {
-            // Split the rest of the string into chunks. Their version is just above the register's, so a
-            // concurrent edit by another node supersedes them and is not lost.
+            // The string is still stored in the register, so copy the rest of it into chunks, and mark the
+            // register's value as obsolete (`REWRITTEN`). These copies get a version just above the
+            // register's. If another node edits one of the chunks concurrently, its edit therefore supersedes
+            // the copy and is not lost.
             let changed_ids = patch.ids();
             let Version { hlc, node } = self.record.base();
             patch.set_version(Version { hlc, node: node.saturating_add(1) });
@@ -146,7 +155,7 @@ pub(super) fn append(string: &StringEditor<'_>, value: &[u8], bytes_max: u64) ->
     overwrite(string, string.len(), value, bytes_max)
 }
 
-/// SETRANGE with an empty value changes nothing and creates no key, whatever the offset.
+/// SETRANGE. With an empty value it changes nothing and creates no key, whatever the offset.
 pub(super) fn set_range(
     string: &StringEditor<'_>,
     offset: u64,
@@ -171,7 +180,7 @@ fn overwrite(
     Ok(RmwEffect { row, reply: length_reply(string.len().max(end)), sibling_alert: None })
 }
 
-/// SETBIT grows the string with zero bytes to reach the bit, and creates the key even for a zero bit.
+/// SETBIT. Pads the string with zero bytes to reach the bit, and creates the key even if the bit is set to 0.
 pub(super) fn set_bit(string: &StringEditor<'_>, offset: u64, bit: bool) -> Result<RmwEffect, RmwError> {
     let byte_index = usize::try_from(offset >> 3).unwrap_or(usize::MAX);
     let end = byte_index.saturating_add(1);
@@ -361,7 +370,7 @@ mod tests {
                 (Some(UnixMillis(2_000)), false)
             );
         }
-        // One side edits the chunked string while the other overwrites it or, further below, deletes it.
+        // One side of the partition appends to the chunked string while the other side overwrites it.
         let (appended, _) = after(&chunked, &rmws[1], 4);
         let merged = chunked.merge(&string(&[2; LENGTH], 3)).merge(&appended);
         let expected =
@@ -369,6 +378,7 @@ mod tests {
         assert!(visible(&merged) == expected.concat());
         let (merged, _) = after(&merged, &Rmw::Append { value: b"!", bytes_max: u64::MAX }, 5);
         assert!(visible(&merged) == [&expected.concat()[..], b"!"].concat());
+        // One side appends to the chunked string while the other side deletes it.
         let deleted = Record::from_register(Version { hlc: Hlc(3), node: 1 }, None, None);
         let remaining = visible(&chunked.merge(&deleted).merge(&appended));
         assert!(remaining.ends_with(b"other") && remaining[..CHUNK_BYTES].iter().all(|byte| *byte == 0));

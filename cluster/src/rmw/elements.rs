@@ -1,5 +1,9 @@
-//! RMWs on collections. Runs the commands of [`gyre_collections`] and turns their changes into one row. Also
-//! applies commands that accept any key type, such as DEL and EXPIRE, to a collection.
+//! RMWs on collections. Runs the commands of [`gyre_collections`] and turns their changes into one row. That
+//! row is a [`Patch`], which carries all changed elements. This module also applies commands that accept any
+//! key type, such as DEL and EXPIRE, to a collection.
+//!
+//! PFADD runs here too, because each actor's additions to a HyperLogLog are stored as an element, which is
+//! called a *sketch*.
 
 use gyre_collections::{CollectionError, CollectionReply, CommandEnv, KeyWriteSet, find};
 use gyre_storage::{Cell, ElementId, ElementKind, Elements, Patch, Record, UnixMillis, varint};
@@ -9,8 +13,8 @@ use super::{ExpiryChange, NewBody, NewRow, Rmw, RmwEffect, RmwError, RmwReply, S
 const UNKNOWN_COMMAND: CollectionError =
     CollectionError::text("ERR the key's primary does not support this command");
 
-/// Once the replies of commands that are applied together exceed this size, the remaining commands are
-/// rejected.
+/// Limits the total size of the replies in one group commit. Once the replies exceed this size, the remaining
+/// commands of the group are rejected.
 const GROUP_REPLY_BYTES_MAX: usize = 256 << 20;
 const GROUP_FULL: CollectionError = CollectionError::text(
     "OOM replies to concurrent commands on this key exceed 256 MiB: the command was not executed, retry it",
@@ -93,7 +97,8 @@ pub(super) fn element_ids(bytes: &[u8]) -> Option<Vec<ElementId>> {
     Some(element_ids)
 }
 
-/// Creates an empty write set on top of `record`, for collection commands to run on.
+/// Creates an empty write set for the key in `record`. Collection commands read the key through the write
+/// set, and buffer their changes in it.
 pub fn write_set(record: &Record, now: UnixMillis, actor: u64) -> KeyWriteSet {
     let is_collection = record.kind(now).is_some();
     let string = (!is_collection && record.is_live(now)).then(|| record.clone());
@@ -126,11 +131,12 @@ fn run_one(args: &[&[u8]], write_set: &mut KeyWriteSet) -> Result<CollectionRepl
     Ok(reply)
 }
 
-/// The row that applies the changes in `write_set` to `record`, or `None` if there is nothing to write.
-/// Expired elements are deleted even if the write set has no changes.
+/// The row that applies the changes in `write_set` to `record`, or `None` if there is nothing to write. If
+/// the write set has no changes but the key has expired and still has elements, the row is a tombstone.
 pub(super) fn row_from_write_set(record: &Record, write_set: KeyWriteSet, now: UnixMillis) -> Option<NewRow> {
     if record.has_siblings() && write_set.has_changed_sketch() {
-        // A HyperLogLog that is one of several siblings cannot be updated in place, so it is rewritten.
+        // A HyperLogLog that is one of several siblings cannot be updated in place, so its whole value is
+        // written to a new register row.
         let merged_sketch = write_set.sketch().ok().flatten().unwrap_or_default();
         return Some(NewRow::register(merged_sketch.into_bytes(), None, record.expiry(now), now));
     }
@@ -146,8 +152,8 @@ pub(super) fn row_from_write_set(record: &Record, write_set: KeyWriteSet, now: U
     Some(row_from_patch(patch))
 }
 
-/// Extends `patch` to delete the expired contents of `record` and clear its expiry, so that the elements that
-/// `patch` adds start a new value and do not expire with the old one.
+/// Extends `patch` to delete the expired contents of `record` and to clear the record's expiry. The elements
+/// that `patch` adds then form a new value, to which the old expiry does not apply.
 pub(super) fn clear_expired(patch: &mut Patch, record: &Record) {
     let changed_ids = patch.ids();
     let old = record.elements().into_iter().flat_map(Elements::ids);
@@ -157,6 +163,7 @@ pub(super) fn clear_expired(patch: &mut Patch, record: &Record) {
     if !changed_ids.contains(&ElementId::EXPIRY) {
         patch.expire(None);
     }
+    // Mark the expired value in the register as obsolete.
     if record.register().is_some() {
         patch.put(ElementId::REWRITTEN, b"", b"");
     }
@@ -167,7 +174,8 @@ pub(super) fn row_from_patch(patch: Patch) -> NewRow {
 }
 
 /// Computes the effect of `rmw` on a key that is a collection at `now`. Also handles EXPIRE and PERSIST on a
-/// long string.
+/// string longer than [`expiry::REWRITTEN_BYTES_MAX`], whose expiry is written in a separate row, as for a
+/// collection.
 pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<RmwEffect, RmwError> {
     let current = record.expiry(now);
     let is_unchanged_since = |version| record.newest_version() <= version;
@@ -310,7 +318,8 @@ mod tests {
         }
     }
 
-    /// The key's expected value and expiry after `step` at `now`; `None` if the step must fail on this value.
+    /// The key's expected value and expiry after `step` runs at `now` on the value and expiry `old`. Returns
+    /// `Some(None)` if the key does not exist afterward, and `None` if the step must fail.
     fn expected(
         old: Option<(Value, Option<u64>)>,
         step: Step,
@@ -403,6 +412,7 @@ mod tests {
         fn liveness_and_kind_agree_with_the_view_after_concurrent_writes(steps in steps(), sides in any::<u64>(), merges in any::<[u64; 2]>()) {
             let (mut records, mut now) = ([Record::ABSENT, Record::ABSENT], UnixMillis(1_000));
             for (number, step) in (0..).zip(steps) {
+                // Bit `number` of `sides` selects which of the two replicas runs this step.
                 let side = sides >> number & 1;
                 let (version, record) = (Version { hlc: Hlc(number + 1), node: side + 1 }, &mut records[usize::from(side == 1)]);
                 let dot = Dot { event: version.hlc.0, actor: version.node };
@@ -413,6 +423,7 @@ mod tests {
                 let both = records[0].merge(&records[1]);
                 let kind = both.view(now).and_then(|view| if let ValueView::Elements(kind) = view { Some(kind) } else { None });
                 prop_assert_eq!((both.is_live(now), both.kind(now)), (both.view(now).is_some(), kind));
+                // After one step in four, on average, the replicas exchange their rows.
                 if (merges[0] & merges[1]) >> number & 1 == 1 {
                     records = [both.clone(), both];
                 }
@@ -454,7 +465,7 @@ mod tests {
         let both = one.merge(&other);
         assert_eq!((cardinality(&one, now), cardinality(&both, now)), (2, 3));
         assert_eq!(pfadd(&both, &[b"a", b"c"], 3, 7, now), (both.clone(), integer(0)));
-        // A SET of the merged string keeps all elements, and later additions extend it.
+        // A SET that writes back the merged HyperLogLog keeps all elements, and a later PFADD adds to them.
         let string = both.view(now).unwrap().text().unwrap().into_owned();
         let set =
             Record::from_register(Version { hlc: Hlc(8), node: 1 }, Some(UnixMillis(2_000)), Some(&string));
@@ -463,7 +474,7 @@ mod tests {
         // After the key has expired, PFADD starts a new HyperLogLog.
         let (new, reply) = pfadd(&more, &[b"e"], 1, 10, UnixMillis(2_000));
         assert_eq!((reply, cardinality(&new, UnixMillis(2_000)), new.expiry(now)), (integer(1), 1, None));
-        // An expiry that is set on one side applies to the merged value.
+        // An expiry that is set on only one of the two replicas applies to the merged value.
         let expire = Rmw::Expire { at: UnixMillis(3_000), condition: ExpireCondition::Always };
         let row = apply(&expire, &one, now, 1).unwrap().row.unwrap();
         let version = Version { hlc: Hlc(9), node: 1 };

@@ -1,10 +1,11 @@
-//! EXPIRE, PERSIST, GETEX.
+//! The commands that change a string's expiry: EXPIRE, PERSIST and GETEX.
 
 use gyre_storage::UnixMillis;
 
 use super::{ExpireCondition, ExpiryChange, LiveValue, NewRow, RmwEffect, RmwReply, elements};
 
-/// When only the expiry changes, a string of up to this many bytes is rewritten. A longer one is not.
+/// When only the expiry changes, a string of up to this many bytes is written again, in a register row with
+/// the new expiry. For a longer string, only the expiry is written, in a row of its own.
 pub(super) const REWRITTEN_BYTES_MAX: usize = 1 << 10;
 
 pub(super) fn expire(
@@ -19,8 +20,9 @@ pub(super) fn expire(
     RmwEffect::write(row_with_expiry(live, Some(at), now), RmwReply::Integer(1))
 }
 
-/// The row that sets the expiry of `live` to `at`. A long string is not rewritten, unless it is a sibling.
-/// That includes a HyperLogLog, to which other nodes may be adding concurrently.
+/// The row that sets the expiry of `live` to `at`. For a string longer than [`REWRITTEN_BYTES_MAX`], the row
+/// holds only the expiry, unless the string is a sibling. A HyperLogLog counts as such a long string. Writing
+/// its value again would discard the elements that other nodes are adding to it concurrently.
 fn row_with_expiry(live: LiveValue<'_>, at: Option<UnixMillis>, now: UnixMillis) -> NewRow {
     match at {
         Some(at) if at <= now => NewRow::tombstone(),

@@ -1,8 +1,9 @@
 //! Limits on key names (`docs/limits.md`). Every client write passes one of these checks before it is stored
 //! or replicated.
 //!
-//! The storage key of each element contains the key's name, so a write costs the name's length times its
-//! number of elements. Keys that predate the limits can still be read and deleted.
+//! The storage key of each element of a collection contains the collection's name. The name therefore takes
+//! up its length in bytes once for every element that a write stores. A key that exceeds the limits because
+//! it was written before they were introduced can still be read and deleted.
 
 use gyre_storage::{
     Body, Cell, ElementId, ElementKind, KeyRef, REPEATED_NAME_BYTES_MAX, Version, repeated_name_bytes,
@@ -34,7 +35,8 @@ pub fn check_collection(key: &[u8], elements: usize) -> Result<(), RmwError> {
     check_repeated_name_bytes(repeated_name_bytes(key, elements))
 }
 
-/// Checks the [`repeated_name_bytes`] of an atomic write.
+/// Checks that the copies of key names in one atomic write are within the limit. `bytes` is their total size,
+/// as computed by [`repeated_name_bytes`].
 pub(crate) fn check_repeated_name_bytes(bytes: usize) -> Result<(), RmwError> {
     if bytes > REPEATED_NAME_BYTES_MAX { Err(RmwError::KeyRepeatedTooOften) } else { Ok(()) }
 }
@@ -42,9 +44,11 @@ pub(crate) fn check_repeated_name_bytes(bytes: usize) -> Result<(), RmwError> {
 /// Checks that `row` may be written to `key`, and returns its [`repeated_name_bytes`].
 pub(crate) fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError> {
     let (name, row) = (key.key, row.to_row(key, Version::ZERO));
+    // A name that is too short to count as repeated is within all limits, and a deletion is always allowed.
     if repeated_name_bytes(name, 1) == 0 || row.body == Body::Tombstone {
         return Ok(0);
     }
+    // Only a patch, which is a row that carries changes to several elements, stores the name more than once.
     if row.cell != Cell::Patch {
         return check_string(name).map(|()| 0);
     }
@@ -56,7 +60,8 @@ pub(crate) fn check_row(key: KeyRef<'_>, row: &NewRow) -> Result<usize, RmwError
             ElementKind::Metadata => {}
             ElementKind::Chunk if element_id != ElementId::REWRITTEN => {
                 check_string(name)?;
-                // Repair stores all chunks of a string atomically, so the limit applies to the whole string.
+                // A long string is stored as one element per chunk. Repair stores all chunks atomically, so
+                // the limit must hold for all chunks up to this one, and not only for those in this write.
                 let chunks = usize::try_from(element_id.raw).unwrap_or(usize::MAX).saturating_add(1);
                 check_repeated_name_bytes(repeated_name_bytes(name, chunks))?;
             }

@@ -4,11 +4,12 @@
 //! that returns the reply and the row to write, if any. The caller assigns the row's version, which must be
 //! greater than every version in the record.
 //!
-//! Increments write the actor's own [`Cell::Counter`], and the value is the register plus all actors' sums
-//! ([`Record::view`]). Any other write stores the value in a new register row, which supersedes the counters.
+//! An increment writes the [`Cell::Counter`] of the actor that runs it, which holds the sum of that actor's
+//! increments. The key's value is the register's value plus the sums of all actors ([`Record::view`]). Other
+//! writes of a string value normally store a new register row, which supersedes the counter cells.
 //!
-//! RMWs with a causal context write the actor's own [`Cell::Siblings`]. All other RMWs treat the newest
-//! sibling as the key's value and write a register row, which replaces all siblings.
+//! An RMW with a causal context writes the [`Cell::Siblings`] of the actor that runs it. All other RMWs treat
+//! the newest sibling as the key's value and write a register row, which replaces all siblings.
 
 pub mod bitfield;
 pub mod context;
@@ -83,9 +84,10 @@ pub enum ExpireCondition {
     Nx,
     /// Only if the key has an expiry.
     Xx,
-    /// Only if the new expiry is later. No expiry counts as infinitely late, so `XX GT` is equivalent.
+    /// Only if the new expiry is later. A key without an expiry counts as expiring infinitely late, so it
+    /// never meets this condition, and `XX GT` means the same as `GT`.
     Gt,
-    /// Only if the new expiry is earlier. No expiry counts as infinitely late.
+    /// Only if the new expiry is earlier. A key without an expiry always meets this condition.
     Lt,
     /// `XX LT`: only if there is an expiry and the new one is earlier.
     XxLt,
@@ -94,8 +96,9 @@ pub enum ExpireCondition {
 /// A read-modify-write of one key. It borrows its arguments; [`Rmw::encode`] produces an owned copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rmw<'a> {
-    /// SET with NX, XX, GET or KEEPTTL, SETNX and GETSET. Also writes the destination of COPY, BITOP and
-    /// similar commands. Replies with the old value if `get` is set, and otherwise with `Done` or `Nil`.
+    /// SETNX, GETSET, and SET with one of the options NX, XX, GET or KEEPTTL. Also writes the destination of
+    /// COPY, BITOP and similar commands. Replies with the old value if `get` is set, and otherwise with
+    /// `Done` or `Nil`.
     Set {
         value: &'a [u8],
         /// The encoding that `OBJECT ENCODING` reports, if it cannot be inferred from the value.
@@ -131,7 +134,7 @@ pub enum Rmw<'a> {
     },
     /// SETBIT: replies with the old bit.
     SetBit {
-        /// The bit index, from the most significant bit of the first byte. The caller checks its range.
+        /// The bit index, counted from the most significant bit of the first byte. The caller validates it.
         offset: u64,
         /// The bit's new value.
         bit: bool,
@@ -151,7 +154,7 @@ pub enum Rmw<'a> {
     /// DEL and UNLINK: replies with 1 if the key existed, and otherwise with 0.
     Delete,
     /// Deletes the key if none of its rows is newer than `version`. For a large collection that is not
-    /// cached, only rows that apply to the whole key are checked. Replies with 1 if it deleted the key, or
+    /// cached, the rows of the individual elements are not checked. Replies with 1 if it deleted the key, or
     /// else 0.
     DeleteIfVersion {
         /// The [`Record::newest_version`] of the record that the caller read.
@@ -173,10 +176,11 @@ pub enum Rmw<'a> {
         /// An encoded [`CausalContext`](context::CausalContext).
         context: &'a [u8],
         value: &'a [u8],
-        /// The new value's expiry. With a time in the past, the covered siblings are only deleted.
+        /// The new value's expiry. If it is in the past, the covered siblings are deleted and no value is
+        /// added.
         expiry: Option<UnixMillis>,
     },
-    /// VC.DEL: deletes the siblings that the context covers, and replies with their number.
+    /// VC.DEL: deletes the siblings that the context covers, and replies with how many it deleted.
     DeleteSiblings {
         /// An encoded [`CausalContext`](context::CausalContext).
         context: &'a [u8],
@@ -236,7 +240,8 @@ impl Rmw<'_> {
         }
     }
 
-    /// Whether the RMW may add data. Deletions are allowed even when the disk is full.
+    /// Whether the RMW may add data, and must therefore be rejected when the disk is full. Deletions are
+    /// allowed even then.
     pub fn needs_space(&self) -> bool {
         if let Rmw::Collection { commands } = self {
             return elements::needs_space(commands);
@@ -304,7 +309,8 @@ pub enum RmwError {
         "ERR key name is too long: the limit is 65536 bytes for a string and 1024 bytes for a collection"
     )]
     KeyTooLong,
-    /// The write exceeds [`gyre_storage::REPEATED_NAME_BYTES_MAX`].
+    /// The key's name is stored again with every element, and in this write those copies would exceed
+    /// [`gyre_storage::REPEATED_NAME_BYTES_MAX`].
     #[error(
         "ERR key name length times number of elements exceeds 64 MiB: use a shorter name, or write fewer elements at once"
     )]
@@ -312,7 +318,7 @@ pub enum RmwError {
 }
 
 impl RmwError {
-    /// Whether the write exceeds one of the [`limits`], which Redis does not have.
+    /// Whether the write exceeds one of Gyre's [`limits`] on key names. Redis has no such limits.
     pub fn is_over_limit(self) -> bool {
         matches!(self, RmwError::KeyTooLong | RmwError::KeyRepeatedTooOften)
     }
@@ -329,7 +335,7 @@ pub enum NewBody {
     Counter {
         /// The version of the register that the sum is added to.
         base: Version,
-        /// The actor's new sum on that base.
+        /// The sum of all increments that the actor has made since that register was written.
         sum: i64,
     },
     /// See [`Body::Siblings`].
@@ -394,7 +400,8 @@ pub struct RmwEffect {
 pub enum SiblingAlert {
     /// The key has at least [`SIBLINGS_WARN_THRESHOLD`] siblings.
     Many { siblings: usize },
-    /// The siblings reached [`SIBLINGS_MAX`] or exceeded [`SIBLINGS_BYTES_MAX`], so only the newest was kept.
+    /// The number of siblings reached [`SIBLINGS_MAX`], or their total size exceeded [`SIBLINGS_BYTES_MAX`],
+    /// so only the newest was kept.
     Merged {
         /// The number of siblings dropped.
         dropped: usize,
@@ -417,8 +424,8 @@ impl RmwEffect {
     }
 }
 
-/// Like [`apply`], but applies `rmws` in order, and returns one combined row and the reply to each. Each RMW
-/// must be [allowed to follow](Rmw::may_be_followed_by) the previous one.
+/// Like [`apply`], but applies `rmws` in order, and returns one combined row and the reply to each RMW. Each
+/// RMW must be [allowed to follow](Rmw::may_be_followed_by) the previous one.
 pub fn apply_all(
     rmws: &[Rmw<'_>],
     record: &Record,
@@ -538,7 +545,7 @@ struct LiveValue<'a> {
     value: Cow<'a, [u8]>,
     encoding: Option<StringEncoding>,
     expiry: Option<UnixMillis>,
-    /// Whether the key has siblings, of which this value is the newest.
+    /// Whether the key has siblings. If so, `value` is the newest of them.
     is_sibling: bool,
 }
 
@@ -570,7 +577,7 @@ impl<'a> LiveValue<'a> {
     }
 }
 
-/// A string length as a reply. Strings have at most [`STRING_BYTES_MAX`] bytes, so this never saturates.
+/// A string length as a reply. Strings have at most [`STRING_BYTES_MAX`] bytes, so the length always fits.
 fn length_reply(bytes: usize) -> RmwReply {
     RmwReply::Integer(i64::try_from(bytes).unwrap_or(i64::MAX))
 }

@@ -1,9 +1,9 @@
 //! VC.SET and VC.DEL: writes with a causal context. Each writes the sibling cell of the actor that runs it.
 //!
-//! The actor merges the siblings of all replicas that it has read, and drops those that the context covers.
-//! It adds the new value under a new dot (the write's ID in the dotted version vector), and writes the result
-//! to its own cell. That row supersedes the actor's earlier rows, so the caller must ensure that `record`
-//! contains the newest of them.
+//! The actor merges the siblings from all replicas that it has read, and drops the siblings that the context
+//! *covers*, that is, those that the client had seen. It adds the new value under a new *dot* (the write's ID
+//! in the dotted version vector), and writes the result to its own cell. That row supersedes the actor's
+//! earlier rows, so the `record` that the caller passes in must contain the newest of those rows.
 
 use gyre_storage::siblings::{Dot, PLAIN, Sibling, SiblingSet};
 use gyre_storage::{Cell, Hlc, Record, UnixMillis, Version};
@@ -11,16 +11,17 @@ use gyre_storage::{Cell, Hlc, Record, UnixMillis, Version};
 use super::context::CausalContext;
 use super::{NewBody, NewRow, RmwEffect, RmwError, RmwReply, SiblingAlert};
 
-/// The sibling count at which the operator is warned that writers do not merge.
+/// The sibling count at which the operator is warned that clients are not merging a key's siblings.
 pub const SIBLINGS_WARN_THRESHOLD: usize = 25;
-/// A write that would leave this many siblings keeps only the newest.
+/// If a write would leave a key with this many siblings, only the newest sibling is kept.
 pub const SIBLINGS_MAX: usize = 100;
 /// Maximum length of a VC.SET value. It is limited because all siblings of a key are written in one row.
 pub const SIBLING_BYTES_MAX: usize = 8 << 20;
-/// A write that would leave siblings with a greater total size keeps only the newest.
+/// If a write would make the total size of a key's siblings exceed this, only the newest sibling is kept.
 pub const SIBLINGS_BYTES_MAX: usize = 32 << 20;
-/// Once more than this many actors have written a key, its sibling set moves to a new base version, and the
-/// actors without a sibling are pruned from its version vector.
+/// Once more than this many actors have written a key, the actors that no longer have a sibling are pruned
+/// from the key's version vector. The sibling set gets a new base at the same time, which supersedes the old
+/// cells of the pruned actors, so that replaced values cannot reappear from those cells.
 pub const ACTORS_REBASE_THRESHOLD: usize = 256;
 
 /// VC.SET. If `expiry` has passed at `now`, it removes the covered siblings but adds no value.
@@ -44,8 +45,8 @@ pub(super) fn set(
     Ok(RmwEffect { row: Some(row), reply: RmwReply::Done, sibling_alert })
 }
 
-/// VC.DEL: replies with the number of siblings deleted. Writes nothing if all writes that the context covers
-/// are already known to be superseded.
+/// VC.DEL: replies with the number of siblings deleted. Writes no row if the context covers no live sibling,
+/// and no write that is still unknown to this node.
 pub(super) fn delete(
     record: &Record,
     now: UnixMillis,
@@ -69,7 +70,8 @@ pub(super) fn delete(
 /// See [`super::newest_version_in_context`].
 pub(super) fn newest_version_seen(record: &Record, context: &[u8]) -> Result<Version, RmwError> {
     let context = CausalContext::decode(context).map_err(|_| RmwError::BadContext)?;
-    // The version vectors also cover writes whose rows have been superseded.
+    // The versions of the record's rows are not enough, because the version vectors of the record and of the
+    // context also cover writes whose rows have been superseded.
     let state = record.sibling_state();
     let event = state.set.seen().newest().max(context.seen.newest());
     let event = Version { hlc: Hlc(event), node: u64::MAX };
@@ -80,7 +82,8 @@ pub(super) fn newest_version_seen(record: &Record, context: &[u8]) -> Result<Ver
 struct SiblingMerge<'a> {
     base: Version,
     set: SiblingSet<'a>,
-    /// The dot of the plain value (one written without a context), unless a context has covered it.
+    /// The dot of the plain value (one written without a context), unless the context of a VC.SET or VC.DEL
+    /// has covered that value.
     plain: Option<Dot>,
     context: CausalContext,
 }
@@ -91,11 +94,13 @@ impl<'a> SiblingMerge<'a> {
         let state = record.sibling_state();
         let base = state.base.max(context.base);
         if context.base != base {
-            // The context saw an older plain value. Its other entries remain valid, because the dots of
-            // siblings are never reused, even on another base.
+            // The client read the key on an older base, so the context's entry for the plain value refers to
+            // an older plain value and must not cover the current one. The context's other entries remain
+            // valid, because the dots of siblings are never reused, even on another base.
             context.seen.retain(|actor| actor != PLAIN);
         }
-        // If the context has seen a SET or DEL that this node has not, all local siblings are superseded.
+        // If the client has seen a SET or DEL that has not reached this node, all local siblings are
+        // superseded.
         let is_replaced = base > state.base;
         let mut set = if is_replaced { SiblingSet::default() } else { state.set };
         set.retain(|sibling| sibling.is_live(now));

@@ -1,5 +1,5 @@
-//! Tests of each read-modify-write, including Redis 7.2's edge cases, and a comparison with a model of a
-//! string key.
+//! Tests of each read-modify-write, including the edge cases of Redis 7.2. A property test also compares
+//! sequences of read-modify-writes with a simple model of a string key.
 
 use gyre_collections::CollectionReply;
 use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, StringEncoding, UnixMillis, Version};
@@ -47,7 +47,8 @@ fn run(rmw: Rmw<'_>, record: &Record) -> RmwEffect {
     apply(&rmw, record, NOW, ACTOR).unwrap()
 }
 
-/// Applies `rmw` with a version above all others. Returns the new record and the reply.
+/// Applies `rmw` and gives its row a version above all versions in `record`. Returns the new record and the
+/// reply.
 fn after(rmw: Rmw<'_>, record: &Record) -> (Record, RmwReply) {
     let effect = run(rmw, record);
     let new_version = Version { hlc: Hlc(record.newest_version().hlc.0 + 1), node: 1 };
@@ -58,11 +59,12 @@ fn after(rmw: Rmw<'_>, record: &Record) -> (Record, RmwReply) {
     (merged, effect.reply)
 }
 
-/// Value and expiry as a client sees them.
+/// The key's value and expiry as a client sees them.
 fn visible(record: &Record) -> Option<(Vec<u8>, Option<UnixMillis>)> {
     Some((record.view(NOW)?.text()?.into_owned(), record.expiry(NOW)))
 }
 
+/// What [`visible`] returns for a key that has this value and expiry.
 fn live(value: &[u8], expiry: Option<UnixMillis>) -> Option<(Vec<u8>, Option<UnixMillis>)> {
     Some((value.to_vec(), expiry))
 }
@@ -342,7 +344,8 @@ fn conditional_deletes_preserve_concurrent_writes() {
     assert_eq!(run(equal(b""), &Record::ABSENT).reply, RmwReply::Integer(0));
 }
 
-/// Each case lists the current expiry and the conditions under which an EXPIRE to `SOON` succeeds.
+/// Each case lists the current expiry and the conditions under which an EXPIRE that sets the expiry to `SOON`
+/// succeeds.
 #[test]
 fn expire_honors_its_conditions() {
     use ExpireCondition::{Always, Gt, Lt, Nx, Xx, XxLt};

@@ -1,7 +1,8 @@
 //! The encoding of read-modify-writes and their replies in peer messages.
 //!
 //! A tag byte is followed by the fixed-size fields, little-endian, and then by the value, which extends to
-//! the end. Decoding validates all input and borrows from it. Only a reply's contents are copied.
+//! the end. Decoding validates all input. A decoded [`Rmw`] borrows from the input, whereas a decoded
+//! [`RmwReply`] owns a copy of its contents.
 
 use gyre_collections::{CollectionError, CollectionReply};
 use gyre_storage::{Hlc, StringEncoding, UnixMillis, Version, varint};

@@ -16,10 +16,11 @@ pub enum GcEffect {
     /// Raise these GC watermarks ([`gyre_storage::Store::raise_gc_watermarks`]). Pass the result to
     /// [`TombstoneGc::on_watermarks_raised`](super::TombstoneGc::on_watermarks_raised).
     RaiseWatermarks(Vec<(Slot, GcWatermark)>),
-    /// Run a step of tombstone GC ([`gyre_storage::Store::purge_slots`]). Pass the result to
+    /// Run one step of removing the rows of deleted and expired keys from disk
+    /// ([`gyre_storage::Store::purge_slots`]). Pass the result to
     /// [`TombstoneGc::on_purged`](super::TombstoneGc::on_purged).
     Purge {
-        /// The slots, each with the ring position at which to resume.
+        /// The slots, each with the ring position at which to resume, or `None` to start at its beginning.
         slots: Vec<(Slot, Option<u64>)>,
         /// Maximum number of keys to examine across all slots.
         keys: usize,
@@ -35,14 +36,15 @@ pub struct GcStatus {
     pub keys_purged: u64,
     /// Rows removed.
     pub rows_purged: u64,
-    /// Slots with dead rows that have yet to be removed.
+    /// Number of slots in which the rows of deleted and expired keys have yet to be removed.
     pub slots_waiting: usize,
-    /// The lowest `hidden` watermark among this node's slots; [`Hlc::ZERO`] if any slot has none.
+    /// The lowest [`GcWatermark::hidden`] among this node's slots; [`Hlc::ZERO`] if any slot has no watermark
+    /// yet.
     pub oldest_watermark: Hlc,
     /// Replicas without a recent progress report. The watermarks of their slots cannot advance.
     pub unresponsive: Vec<NodeId>,
-    /// Members that hold, or may hold, data for other nodes that is older than the grace period. No watermark
-    /// can pass that data.
+    /// Members that hold, or may hold, rows or hints on behalf of other nodes that are older than the grace
+    /// period. No watermark can advance beyond the timestamps of that data.
     pub holding_old_data: Vec<NodeId>,
 }
 

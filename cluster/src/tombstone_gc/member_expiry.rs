@@ -1,24 +1,26 @@
-//! Member expiry: detects members that have been down for longer than the grace period, so that tombstone GC
-//! can proceed without them.
+//! Member expiry: detects members that have been down for longer than the grace period (`tombstone-grace`),
+//! so that tombstone GC can proceed without them.
 //!
-//! Each node tracks how long it has observed each member to be down, and persists that periodically. Downtime
-//! accrues only while the observer runs and sees a majority of the members up, so neither a shutdown of the
-//! whole cluster nor the isolation of the observer counts. It resets when the member is seen up or has
-//! restarted. Once a member's downtime exceeds the grace period, the observer gossips a vote to expire it
+//! Each node tracks how long it has observed each member to be down, and persists these downtimes
+//! periodically. Downtime accrues only while the observing node is running and sees that a majority of the
+//! members are up. So no downtime accrues while the whole cluster is shut down, or while the observer is cut
+//! off from the other nodes. A member's downtime is reset when the member is seen to be up or has restarted.
+//! Once a member's downtime exceeds the grace period, the observer gossips a vote to expire it
 //! ([`DowntimeTracker::votes`]).
 //!
 //! A member expires ([`Topology::expire_member`](crate::topology::Topology::expire_member)) when all of the
 //! following hold:
 //!
-//! - *Every other* unexpired member is up and votes for the expiry. Tombstone GC cannot proceed while another
-//!   member is down, so a smaller quorum would gain nothing, and any member that has seen the node recently
-//!   has a veto.
+//! - *All other* unexpired members are up and vote for the expiry. Requiring fewer votes would gain nothing,
+//!   because tombstone GC cannot proceed anyway while a second member is down. Requiring all votes also gives
+//!   a veto to any node that has seen the member recently.
 //! - The voters are a majority of all members, so only one side of a network partition can expire a member.
-//! - No other replica of any of its slots is expired, and all of them have computed their retention floor
-//!   since they started. (A node that returned empty does so only after anti-entropy has covered all of its
-//!   slots with all of their replicas.) A slot thus loses one replica at a time, as with a disk failure, and
-//!   is fully replicated again before it can lose the next.
-//! - Each of its slots has another replica.
+//! - In each of the member's slots, no other replica is expired, and all other replicas have complete data. A
+//!   node shows that its data is complete by publishing a [retention floor](super::retention) after it has
+//!   started. A node that has rejoined empty publishes one only after anti-entropy has compared each of its
+//!   slots with all other replicas. A slot thus loses one replica at a time, as with a disk failure, and is
+//!   fully replicated again before it can lose the next.
+//! - Each of the member's slots has another replica.
 //!
 //! This is a pure core: the shell reports which members are up, persists the downtimes, and performs the
 //! effects.
@@ -35,11 +37,11 @@ use crate::wire::{Malformed, Reader, put_count};
 
 /// Maximum number of members that a node votes to expire at a time.
 pub const VOTES_MAX: usize = 16;
-/// Cap on the time counted between two steps. A longer gap means that the process was frozen and observed
-/// nothing.
+/// The most downtime that can accrue between two calls of [`DowntimeTracker::step`]. A longer gap means that
+/// the process was frozen and observed nothing.
 const STEP_GAP_MAX: Duration = Duration::from_secs(10);
-/// Downtimes are persisted this many times per grace period, but at most once per `SAVE_INTERVAL_MIN`. A
-/// crash loses up to one interval.
+/// Downtimes are persisted this many times per grace period, but at most once per `SAVE_INTERVAL_MIN`. If
+/// this node crashes, it loses only the downtime that has accrued since the last save.
 const SAVES_PER_GRACE: u32 = 72;
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const VERSION: u8 = 1;
@@ -59,11 +61,11 @@ pub struct ExpiryVote {
 #[derive(Clone, Debug, Default)]
 pub struct ObservedMember {
     pub is_up: bool,
-    /// Its latest incarnation in the topology document.
+    /// The member's latest incarnation in the topology.
     pub incarnation: u64,
-    /// Whether it has published a retention floor, which implies that its data is complete.
+    /// Whether the member has published a retention floor, which implies that its data is complete.
     pub has_complete_data: bool,
-    /// Its expiry votes.
+    /// The votes that the member has cast to expire other members.
     pub votes: Vec<ExpiryVote>,
 }
 
@@ -72,7 +74,7 @@ pub struct ObservedMember {
 pub enum MemberExpiryEffect {
     /// Persist the encoded downtimes.
     Save(Vec<u8>),
-    /// Mark the member as expired in the topology document.
+    /// Mark the member as expired in the topology.
     Expire(ExpiryVote),
 }
 
@@ -113,8 +115,8 @@ impl DowntimeTracker {
     }
 
     /// Advances to `now`. `observed` covers all other members of `ring`, `expired_members` holds the members
-    /// that have already expired, and `has_complete_data` says whether this node has computed its own
-    /// retention floor.
+    /// that have already expired, and `has_complete_data` says whether this node's data is complete (see
+    /// [`ObservedMember::has_complete_data`]).
     pub fn step(
         &mut self,
         now: MonoMicros,
@@ -146,6 +148,7 @@ impl DowntimeTracker {
         effects
     }
 
+    /// Updates which members are down. If this node sees a majority, adds `elapsed` to their downtimes.
     fn accrue(
         &mut self,
         elapsed: Duration,
@@ -177,8 +180,8 @@ impl DowntimeTracker {
         has_changed || (!self.downtimes.is_empty() && now.since(self.saved_at) >= save_interval)
     }
 
-    /// `version u8 = 1 | count u16 × { member, incarnation, milliseconds: u64 }`, little-endian, ascending by
-    /// member.
+    /// Encodes the downtimes as `version u8 = 1 | count u16 × { member, incarnation, milliseconds: u64 }`.
+    /// Integers are little-endian, and the entries are sorted by member.
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
         put_count(&mut out, self.downtimes.len());
@@ -192,8 +195,9 @@ impl DowntimeTracker {
     }
 }
 
-/// Whether the member may expire under the rules in the [module](self) documentation. This node's own consent
-/// is `vote` itself.
+/// Whether the member that `vote` names may expire under the rules in the [module](self) documentation.
+/// `vote` is this node's own vote, so only the votes of the other members are checked. The caller checks that
+/// the voters are a majority.
 fn may_expire(
     vote: ExpiryVote,
     ring: &Ring,

@@ -1,28 +1,31 @@
-//! Wire format of the progress reports that replicas exchange for tombstone GC.
+//! Wire format of the progress reports that replicas exchange for tombstone GC. A long report is split into
+//! several messages, called its *parts*. Each message has this format:
 //!
 //! ```text
-//! number u64 | part u16 | is last u8
+//! report number u64 | part index u16 | is last part u8
 //! | count u16 × { first slot, last slot: u16 | verified, hidden, settled: u64 }
 //! ```
-//! Integers are little-endian. A complete report consists of all parts with the same number, in order. Slots
-//! are in ascending order.
+//! Integers are little-endian. A complete report consists of all parts with the same report number, in order.
+//! Slots are in ascending order.
 
 use gyre_storage::{Hlc, SLOTS, Slot};
 
 use crate::wire::{Malformed, Reader, put_count};
 
-/// Maximum number of slot ranges per message, which keeps it under 32 KiB.
+/// Maximum number of slot ranges per message, which keeps a message under 32 KiB.
 const REPORTS_MAX: usize = 1_024;
 
 /// A replica's GC progress in one slot. Each field is a lower bound, so it stays valid as time passes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotReport {
-    /// The time up to which the replica has verified the slot against every other replica.
+    /// The time up to which anti-entropy has verified the replica's copy of the slot against every other
+    /// replica.
     pub verified: Hlc,
     /// The watermark up to which the replica hides dead (deleted or expired) keys.
     pub hidden: Hlc,
-    /// The watermark for which a further anti-entropy session has shown that no counter depends on a dead
-    /// key.
+    /// The watermark for which the replica has *settled*: after all replicas had hidden the keys that are
+    /// dead at this watermark, it completed another anti-entropy session with each of them. It therefore has
+    /// every increment that was built on one of those keys.
     pub settled: Hlc,
 }
 
@@ -49,7 +52,9 @@ pub struct RangeReport {
 /// One part of a replica's progress report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GcMessage {
+    /// The sender's sequence number for the report. All parts of a report have the same number.
     pub report_number: u64,
+    /// The index of this part within the report, starting at 0.
     pub part: u16,
     pub is_last: bool,
     /// Sorted by slot.

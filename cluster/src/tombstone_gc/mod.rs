@@ -1,30 +1,37 @@
 //! Tombstone garbage collection: decides when a tombstone can be removed without resurrecting deleted data.
 //!
-//! If a tombstone is removed too early, the deleted data can return from a replica, a hint or an orphaned row
-//! that the tombstone never reached (Cassandra's "zombies"). Age alone is therefore not enough. The replicas
-//! of a slot agree on a *GC watermark*, a timestamp below which no write is still in flight, and remove only
-//! keys that are *dead* (deleted or expired) at the watermark. The watermark advances in three phases
-//! ([`gyre_storage::GcWatermark`] explains why):
+//! If a tombstone is removed too early, the deleted data can return from a replica that never received the
+//! tombstone, from a hint holder, or from an orphaned row (Cassandra calls such data "zombies"). It is
+//! therefore not enough that a tombstone is old. The replicas of a slot agree on a *GC watermark*, a
+//! timestamp such that no older write is still in flight. They remove only keys that are *dead* at the
+//! watermark, which means that the keys had been deleted or had expired by then. Each new watermark goes
+//! through three phases, so a slot has three watermarks, named `hidden`, `counted` and `purged` after the
+//! phases ([`gyre_storage::GcWatermark`] explains why):
 //!
 //! 1. **Hidden.** A replica hides the keys that are dead at the watermark. The watermark must be at least the
-//!    grace period in the past. It must also be older than the time up to which all replicas of the slot have
-//!    been verified against each other ([`VerifiedTimes`]), and older than any data that a member holds for
-//!    other nodes, with or without a hint ([`retention`]). Replicas report their verified times, and members
-//!    gossip their *retention floor*. A member that is down reports nothing new, so it blocks the watermark
-//!    until it has been down for longer than the grace period and expires ([`member_expiry`]).
-//! 2. **Counted.** All replicas have reported that they hide those keys.
-//! 3. **Purged.** All replicas have reported another anti-entropy session with each other since phase 2 (they
-//!    have *settled*). Any increment that was applied on top of a dead register while that was still possible
-//!    has now reached every replica.
+//!    grace period (`tombstone-grace`) in the past. It must also be older than the time up to which
+//!    anti-entropy has verified all replicas of the slot against each other ([`VerifiedTimes`]), and older
+//!    than any data that a member holds for other nodes, with or without a hint ([`retention`]). Replicas
+//!    report their verified times, and each member gossips its *retention floor*, the timestamp of the oldest
+//!    such data that it holds. A member that is down reports nothing new, so it blocks the watermark until it
+//!    has been down for longer than the grace period and expires ([`member_expiry`]).
+//! 2. **Counted.** All replicas have reported that they hide those keys. From now on, incrementing such a key
+//!    starts a new counter at zero, as if the key had never existed.
+//! 3. **Purged.** Every replica has reported that it has *settled*: since phase 2, it has completed another
+//!    anti-entropy session with each of the other replicas. Before phase 2, an increment could still build on
+//!    the register of a dead key. All such increments have now reached every replica, so the rows of the dead
+//!    keys can be removed from disk.
 //!
 //! A replica does not advance `hidden` in a slot until it has removed the rows that are dead at `counted`.
-//! Otherwise a counter that restarted from zero next to a tombstone could fall below the next watermark while
-//! the tombstone still exists, and be mistaken for part of the dead key.
+//! Otherwise this could happen: an increment of a dead key starts a new counter while the key's tombstone is
+//! still on disk. The next watermark passes the counter's version. The counter is then mistaken for a part of
+//! the dead key, and is lost.
 //!
-//! Reported values are lower bounds that stay valid, so the protocol needs no rounds, leader or votes. Each
-//! replica takes the minimum of all reports whenever it rises, and adopts any `hidden` watermark of another
-//! replica. Watermarks advance in increments of a third of the grace period, identical on all replicas and
-//! staggered across slots, because each advance rehashes the slot's Merkle tree.
+//! The times that replicas report are lower bounds that stay valid, so the protocol needs no synchronized
+//! rounds, leader or votes. Each replica raises its watermarks whenever the minimum over all reports rises,
+//! and also adopts a higher `hidden` watermark that another replica reports. Every advance forces the slot's
+//! Merkle tree to be rehashed, so a watermark advances by a third of the grace period at a time. All replicas
+//! of a slot advance to the same timestamps, but different groups of slots advance at different times.
 //!
 //! This is a state machine. The shell calls [`step`](TombstoneGc::step) periodically (see
 //! [`next_step_delay`](TombstoneGc::next_step_delay)), passes in messages and results, and performs the
@@ -73,6 +80,7 @@ struct SlotState {
     watermark: GcWatermark,
     /// When `watermark.counted` last changed, by this node's hybrid logical clock.
     counted_at: Hlc,
+    /// The highest `counted` watermark for which this node has settled (phase 3 in the [module](self)).
     settled: Hlc,
     /// The watermark up to which all dead rows have been removed from disk.
     removed: Hlc,
@@ -86,12 +94,14 @@ impl SlotState {
     }
 }
 
-/// State of one round of watermark checks over all slots.
+/// The state of one cycle of watermark checks. A cycle visits every slot once, in several steps.
 #[derive(Debug, Default)]
 struct Round {
     /// The next slot to check.
     next: Slot,
+    /// The replicas that had no recent report for one of the slots checked so far.
     unresponsive: BTreeSet<NodeId>,
+    /// The lowest `hidden` watermark of the slots checked so far.
     oldest: Option<Hlc>,
 }
 
@@ -107,9 +117,9 @@ pub struct TombstoneGc {
     slot_states: Vec<SlotState>,
     started_at: MonoMicros,
     peer_reports: PeerReports,
-    /// Slots with rows to remove, and the progress of each pass.
+    /// The slots that have rows to remove, each with the progress of the pass that scans it for those rows.
     pending_passes: BTreeMap<Slot, Pass>,
-    /// Round-robin cursor into `pending_passes`.
+    /// The slot at which the next removal step starts, so that the slots in `pending_passes` take turns.
     cursor: Slot,
     removal: Removal,
     /// Watermarks that are being persisted.
@@ -122,8 +132,8 @@ pub struct TombstoneGc {
 }
 
 impl TombstoneGc {
-    /// Creates the state machine of `node` from the watermarks in its store, `watermarks`. The first check is
-    /// due at `now`; `clock` is the node's hybrid logical clock.
+    /// Creates the state machine of `node` with the stored watermarks that `watermarks` returns for each
+    /// slot. The first check is due at `now`. `clock` is the current time of the node's hybrid logical clock.
     pub fn new(
         node: NodeId,
         grace: Duration,
@@ -176,8 +186,8 @@ impl TombstoneGc {
         self.ring = ring;
     }
 
-    /// Sets the expired members, which GC ignores. Call this before passing the retention floor of any member
-    /// that already knows of these expiries.
+    /// Sets the expired members, which GC ignores. If another member already knows that these members have
+    /// expired, call this before passing that other member's retention floor to [`step`](TombstoneGc::step).
     pub fn set_expired_members(&mut self, expired_members: BTreeSet<NodeId>) {
         self.expired_members = expired_members;
     }
@@ -187,7 +197,8 @@ impl TombstoneGc {
         self.grace = grace;
     }
 
-    /// Discards the reports of `peer`, which is down: they may no longer hold when it returns.
+    /// Discards the reports of `peer`, which is down. The peer may return with less data, in which case the
+    /// reports would no longer be true.
     pub fn peer_down(&mut self, peer: NodeId) {
         self.peer_reports.remove(peer);
     }
@@ -207,7 +218,7 @@ impl TombstoneGc {
 
     /// Advances to `now`. `verified` holds this node's verified times, and `retention_floors` the members'
     /// retention floors. While any member is expired, `retention_floors` must include only nodes that are
-    /// known to reject its data.
+    /// known to have learned of the expiry, and that therefore reject rows from the expired member.
     pub fn step(
         &mut self,
         now: Now,
@@ -247,7 +258,7 @@ impl TombstoneGc {
         self.report_at = self.report_at.min(now);
     }
 
-    /// Sends each peer this node's progress in the slots that both replicate.
+    /// Sends each peer this node's progress in the slots of which both nodes are replicas.
     fn send_reports(&mut self, effects: &mut Vec<GcEffect>) {
         let progress =
             |slot: Slot| self.slot_states.get(usize::from(slot)).copied().unwrap_or_default().report();

@@ -1,4 +1,6 @@
-//! Removes the rows of keys that are dead at the GC watermark, in bounded steps with pauses between them.
+//! Removes (purges) the rows of keys that are *dead* at the GC watermark, that is, keys that had been deleted
+//! or had expired by then. A *pass* scans one slot for such keys. The passes run in *steps* of bounded size,
+//! with pauses between the steps.
 
 use std::time::Duration;
 
@@ -10,12 +12,13 @@ use crate::time::MonoMicros;
 
 /// Maximum number of keys per step.
 const STEP_KEYS: usize = 256;
-/// Maximum number of slots per step. Most slots have few keys or none, so one step per slot would spend most
-/// of its time waiting.
+/// Maximum number of slots per step. Most slots have few keys or none, so with a separate step for each slot,
+/// most of the time would be spent between steps.
 const STEP_SLOTS: usize = 256;
-/// Pause after a step, as a multiple of its duration.
+/// Pause after a step, as a multiple of the step's duration.
 const PAUSE_FACTOR: u32 = 9;
-/// Minimum pause after a pass that skipped *busy* keys: keys that were being written or have hints.
+/// Minimum pause after a pass that skipped *busy* keys: keys that were being written, or for which this node
+/// held a hint.
 const PAUSE_AFTER_BUSY: Duration = Duration::from_secs(1);
 
 /// Progress of a pass that removes the rows of one slot that are dead at `watermark`.
@@ -57,7 +60,8 @@ impl TombstoneGc {
         if !matches!(self.removal, Removal::Idle { until } if until <= now) {
             return;
         }
-        // Round-robin, so that slots queued again at the front cannot starve the later ones.
+        // Start at the cursor and wrap around, so that low slots whose passes keep being repeated cannot
+        // starve the higher slots.
         let in_order =
             self.pending_passes.range(self.cursor..).chain(self.pending_passes.range(..self.cursor));
         let slots: Vec<(Slot, Pass)> = in_order.map(|(&slot, &pass)| (slot, pass)).take(STEP_SLOTS).collect();
@@ -71,8 +75,8 @@ impl TombstoneGc {
         self.removal = Removal::Running { slots };
     }
 
-    /// Handles a step that ran for `elapsed`. `results` has one entry for each slot that the step reached, in
-    /// order, or is `None` if the step failed.
+    /// Handles the result of a [`GcEffect::Purge`] step that ran for `elapsed`. `results` has one entry for
+    /// each slot that the step reached, in order, or is `None` if the step failed.
     pub fn on_purged(&mut self, now: MonoMicros, elapsed: Duration, results: Option<Vec<PurgeStep>>) {
         let Removal::Running { slots } = &mut self.removal else { return };
         let slots = std::mem::take(slots);
@@ -97,7 +101,7 @@ impl TombstoneGc {
         self.status.keys_purged += step.keys as u64;
         self.status.rows_purged += step.rows as u64;
         if self.pending_passes.get(&slot) != Some(&pass) {
-            // The watermark has advanced in the meantime, so the pass restarts.
+            // The watermark has advanced in the meantime, and a new pass has replaced this one.
             return false;
         }
         let is_partial = pass.is_partial || step.busy > 0;

@@ -10,7 +10,8 @@ use crate::node::NodeId;
 use crate::ring::Ring;
 use crate::time::MonoMicros;
 
-/// How long a report stays valid: short enough that its sender is unlikely to have restarted with less data.
+/// How long a report stays valid. A report is no longer true if its sender loses data and restarts, so this
+/// time is short enough to make that unlikely.
 pub(super) const REPORT_TTL: Duration = Duration::from_secs(100);
 
 /// The latest report of one peer.
@@ -18,12 +19,16 @@ pub(super) const REPORT_TTL: Duration = Duration::from_secs(100);
 struct PeerReport {
     /// Sorted by slot.
     reports: Vec<RangeReport>,
-    /// A sum of its `hidden` and `settled` watermarks, which changes whenever one of them advances.
+    /// The sum of the `hidden` and `settled` watermarks of all slots in `reports`. Comparing the sums of two
+    /// reports shows whether any of those watermarks has advanced.
     checksum: u64,
     received_at: MonoMicros,
-    /// The parts received so far of an incomplete report, and its number.
+    /// A long report arrives in several messages, called parts. This holds the contents of the parts that
+    /// have arrived so far, while the report is incomplete.
     partial: Vec<RangeReport>,
+    /// The sequence number of the report in `partial`.
     report_number: u64,
+    /// The index of the part that must arrive next.
     next_part: u16,
 }
 
@@ -32,8 +37,8 @@ struct PeerReport {
 pub(super) struct PeerReports(BTreeMap<NodeId, PeerReport>);
 
 impl PeerReports {
-    /// Adds one part of a report by `from`, received at `now`. Returns whether it completes a report in which
-    /// the peer's `hidden` or `settled` watermarks have advanced.
+    /// Adds one part of a report from the peer `from`, received at `now`. Returns whether this part completes
+    /// a report in which the peer's `hidden` or `settled` watermarks have advanced.
     pub(super) fn receive(&mut self, now: MonoMicros, from: NodeId, message: GcMessage) -> bool {
         let GcMessage { report_number, part, is_last, reports } = message;
         let peer_report = self.0.entry(from).or_default();
@@ -86,7 +91,8 @@ fn progress_checksum(reports: &[RangeReport]) -> u64 {
     reports.iter().map(checksum).fold(0, u64::wrapping_add)
 }
 
-/// Builds the report of `node` for each peer: its `progress` in the slots that both replicate.
+/// Builds the report that `node` sends to each peer. It contains the `progress` of `node` in the slots of
+/// which both nodes are replicas.
 pub(super) fn build_reports(
     ring: &Ring,
     node: NodeId,

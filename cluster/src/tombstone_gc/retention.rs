@@ -2,11 +2,17 @@
 //! watermark must not pass the retention floor of any node, or delivering that data could resurrect deleted
 //! keys.
 //!
-//! Such data takes three forms. A hint names a key for which another node missed rows. A repair mark says
-//! that other nodes missed rows that no hint names. *Orphaned rows* belong to slots that the node does not
-//! replicate, and have neither a hint nor a mark. They remain either because they could not be deleted at the
-//! time, in which case this module deletes them, or because the node's own actor depends on them, in which
-//! case it rotates the [`Actor`] and deletes them in the next pass.
+//! Such data takes three forms:
+//!
+//! - A *hint* names a key for which another node has missed rows.
+//! - A *repair mark* on a slot says that other nodes have missed rows of the slot for which there is no hint.
+//! - *Orphaned rows* belong to a slot of which the node is not a replica, and have neither a hint nor a
+//!   repair mark.
+//!
+//! Orphaned rows exist for one of two reasons. Either an earlier attempt to delete them failed, in which case
+//! [`compute_floor`] deletes them. Or the record contains a counter or sibling cell of the node's current
+//! [`Actor`], and the actor's next write would be computed from that cell. In that case `compute_floor`
+//! switches the node to a new actor ID, so that its next call can delete the rows.
 
 use gyre_storage::{Hlc, KeyRef, Record, SLOTS, Slot, StorageError, Store};
 
@@ -14,17 +20,18 @@ use crate::actor::{Actor, has_own_cell};
 use crate::node::NodeId;
 use crate::ring::Ring;
 
-/// Page limits of the scan, in keys and bytes.
+/// The scan for orphaned rows reads at most this many keys, and this many bytes, at a time.
 const PAGE_KEYS: usize = 256;
 const PAGE_BYTES: usize = 256 << 10;
-/// Number of bits below the slot in a ring position prefix.
+/// A scan takes a range of 32-bit ring positions. A position consists of the slot, followed by this many bits
+/// of the key's hash.
 const SLOT_SHIFT: u32 = 18;
 
 /// The node whose retention floor is computed.
 #[derive(Clone, Debug)]
 pub struct RowHolder {
     pub node: NodeId,
-    /// The actor ID of its current process.
+    /// The actor ID of the node's current process.
     pub actor: Actor,
 }
 
@@ -67,7 +74,8 @@ pub fn compute_floor(
     Ok(oldest)
 }
 
-/// Deletes the old orphaned rows in `slots`, and returns the timestamp of the oldest remaining row.
+/// Deletes the records in `slots` that `may_delete` accepts and that have no hint. Returns the timestamp of
+/// the oldest remaining row.
 fn delete_orphaned_rows(
     store: &Store,
     slots: std::ops::Range<Slot>,

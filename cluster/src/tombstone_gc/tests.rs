@@ -27,7 +27,7 @@ struct Replica {
     verified: VerifiedTimes,
 }
 
-/// A cluster with instantaneous messages and steps.
+/// A cluster in which messages and storage operations take no time.
 struct World {
     ring: Arc<Ring>,
     now_ms: u64,
@@ -83,7 +83,8 @@ impl World {
         }
     }
 
-    /// Advances by `ms` in steps of one second, with periodic anti-entropy.
+    /// Advances by `ms` in steps of one second, with periodic anti-entropy among the nodes that are not in
+    /// `excluded`.
     fn run(&mut self, ms: u64, excluded: &[u64]) {
         for _ in 0..ms / 1_000 {
             self.now_ms += 1_000;
@@ -172,7 +173,7 @@ fn a_tombstone_is_purged_once_it_is_old_and_on_all_replicas() {
     world.put(&[1, 2, 3], b"k", 1, None);
     world.put(&[1, 2, 3], b"live", 2, Some(b"v"));
     world.run(GRACE_MS, &[]);
-    assert!((1..=3).all(|node| world.has_rows(node, b"k")), "not before the grace period");
+    assert!((1..=3).all(|node| world.has_rows(node, b"k")), "the tombstone is kept for the grace period");
     world.run(2 * GRACE_MS, &[]);
     for node in 1..=3 {
         assert!(!world.has_rows(node, b"k") && world.has_rows(node, b"live"));
@@ -253,7 +254,8 @@ fn nothing_is_purged_before_a_further_anti_entropy_session() {
     }
     world.run(60_000, &[]);
     assert!(world.watermark(1, b"k").hidden < clock(0));
-    // Anti-entropy completes the earlier watermark, so `hidden` can advance to the next.
+    // The first anti-entropy session lets the earlier watermark reach the `purged` phase. Only then can
+    // `hidden` advance to a watermark that is past the tombstone.
     world.repair(&[]);
     world.run(60_000, &[]);
     world.repair(&[]);
@@ -390,8 +392,9 @@ fn a_step_covers_many_slots_and_the_next_resumes_where_it_stopped() {
     );
 }
 
-/// A counter that restarted from zero next to an unremoved tombstone must not be mistaken for part of the
-/// dead key.
+/// An increment of a deleted key can start a new counter while the key's tombstone is still on disk. If
+/// `hidden` advanced past that counter before the tombstone was removed, the counter would be hidden along
+/// with it.
 #[test]
 fn the_hidden_watermark_waits_until_earlier_dead_rows_are_removed() {
     let mut world = World::new(3, 3);
@@ -404,7 +407,7 @@ fn the_hidden_watermark_waits_until_earlier_dead_rows_are_removed() {
     {
         world.run(1_000, &[]);
     }
-    // Simulate a busy key that every pass has skipped.
+    // Simulate a key that every removal pass has skipped because it was busy (being written, or with a hint).
     world.replicas.get_mut(&NodeId(2)).unwrap().core.slot_states[usize::from(slot)].removed = Hlc::ZERO;
     world.run(3 * GRACE_MS, &[]);
     let (blocked, other) = (world.watermark(2, b"k"), world.watermark(1, b"k"));
@@ -480,12 +483,12 @@ fn orphaned_rows_are_deleted_unless_recent_hinted_or_needed_by_the_actor() {
     put(&foreign[2], 5, Some(8), None);
     assert_eq!(floor_at(10, 8), clock(4), "the current actor still needs its cell");
     assert!(read(&foreign[2]).is_absent());
-    assert_ne!(holder.actor.current(), 9, "the node has rotated its actor");
-    assert_eq!(floor_at(10, 8), clock(10), "the next pass deletes the record");
+    assert_ne!(holder.actor.current(), 9, "the node has switched to a new actor ID");
+    assert_eq!(floor_at(10, 8), clock(10), "the next call deletes the record");
     assert!(read(&foreign[1]).is_absent());
     put(&foreign[3], 3, None, Some(4));
     assert_eq!(floor_at(10, 8), clock(3));
     assert!(!read(&foreign[3]).is_absent(), "a hint refers to the row");
     store.mark_slots(&[(KeyRef::new(0, &foreign[3]).slot(), clock(3))]).unwrap();
-    assert_eq!(floor_at(10, 8), Hlc::ZERO, "the age of marked data is unknown");
+    assert_eq!(floor_at(10, 8), Hlc::ZERO, "a slot marked for repair has data of unknown age");
 }

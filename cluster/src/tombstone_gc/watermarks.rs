@@ -1,4 +1,6 @@
-//! Advances the GC watermarks of each slot to the minimum progress that its replicas have reported.
+//! Advances the GC watermarks of each slot to the minimum progress that its replicas have reported. The
+//! [parent module](super) explains the three watermarks (`hidden`, `counted` and `purged`), and the terms
+//! *dead*, *settled*, *verified time* and *retention floor*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,28 +16,31 @@ use crate::repair::VerifiedTimes;
 use crate::ring::Ring;
 use crate::time::{MonoMicros, Now};
 
-/// Number of increments in which a watermark advances per grace period.
+/// How many times a watermark advances per grace period.
 const INCREMENTS_PER_GRACE: u64 = 3;
-/// Number of groups of adjacent slots whose increments are staggered.
+/// The slots are divided into this many groups of adjacent slots. The watermarks of different groups advance
+/// at different times, which spreads out the rehashing of Merkle trees.
 const SLOT_GROUPS: u64 = 64;
 /// Watermarks are checked this many times per grace period, within the bounds below.
 const CHECKS_PER_GRACE: u32 = 100;
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// An anti-entropy session is assumed to cover the rows stored this long before it started. This exceeds the
-/// time from an increment's read to its commit.
+/// An anti-entropy session settles a slot only if it starts at least this long after the `counted` watermark
+/// has advanced. The margin is longer than an increment takes from reading its key to committing its row, so
+/// the session covers the increments that were in progress at the time of the advance.
 const SETTLE_MARGIN: Duration = Duration::from_secs(20);
-/// Watermarks trail the verified times and the retention floors by the grace period divided by this. A row
-/// can be in flight that long, because its coordinator or a replica was frozen, and still arrive in time for
-/// anti-entropy.
+/// Watermarks stay behind the verified times and the retention floors by a margin, which is the grace period
+/// divided by this number. A row may be delayed by up to that margin, for example because its coordinator or
+/// a replica was frozen, and still arrive early enough for anti-entropy to spread it.
 const MARGIN_DIVISOR: u64 = 6;
 /// Slots checked per step.
 const SLOTS_PER_STEP: Slot = 1_024;
-/// Delay between the steps of a round.
+/// Delay between two steps of one cycle of checks over all slots.
 const STEP_DELAY: Duration = Duration::from_millis(20);
 
 impl TombstoneGc {
-    /// The minimum retention floor of all unexpired members; [`Hlc::ZERO`] if any is unknown.
+    /// The minimum retention floor of all unexpired members; [`Hlc::ZERO`] if any member's floor is unknown.
+    /// Also updates the list of members that hold old data in the status.
     pub(super) fn min_retention_floor(&mut self, now: Now, retention_floors: &BTreeMap<NodeId, Hlc>) -> Hlc {
         let cutoff = Hlc::from_millis(now.wall.0.saturating_sub(millis(self.grace)));
         let floor_of = |member: &NodeId| retention_floors.get(member).copied().unwrap_or_default();
@@ -46,7 +51,7 @@ impl TombstoneGc {
         members.map(floor_of).min().unwrap_or_default()
     }
 
-    /// Checks the next batch of slots in the current round, and raises the watermarks that can advance.
+    /// Checks the next batch of slots in the current cycle, and raises the watermarks that can advance.
     pub(super) fn check_slots(
         &mut self,
         now: Now,
@@ -70,8 +75,9 @@ impl TombstoneGc {
                 Some(minimum) => self.next_watermarks(now, slot, state.watermark, minimum, retention_floor),
                 None => state.watermark,
             };
-            // A `hidden` watermark on another replica is already agreed. Adopting it early keeps the Merkle
-            // trees from diverging.
+            // If another replica has a higher `hidden` watermark, the reports of all replicas have already
+            // permitted it. Adopt it right away: Merkle trees omit hidden keys, so the replicas' trees differ
+            // for as long as their `hidden` watermarks do.
             let may_hide = state.removed >= state.watermark.counted;
             let hidden_watermark =
                 if may_hide { watermark.hidden.max(peer_hidden_max) } else { state.watermark.hidden };
@@ -94,14 +100,15 @@ impl TombstoneGc {
         }
     }
 
-    /// Whether a node that has not reported counts as blocking GC: all nodes have had time to report and, if
-    /// no watermark has advanced yet, tombstones older than the grace period can exist.
+    /// Whether this node has been running long enough for the status to list a node that has not reported as
+    /// blocking GC. If some watermark has already advanced, the other nodes only need time to send a report.
+    /// Otherwise the cluster may be new, and GC has nothing to remove until one grace period has passed.
     fn are_reports_due(&self, now: MonoMicros) -> bool {
         let has_watermark = self.slot_states.iter().any(|state| state.watermark.hidden > Hlc::ZERO);
         now.since(self.started_at) >= if has_watermark { REPORT_TTL.min(self.grace) } else { self.grace }
     }
 
-    /// Interval between rounds of watermark checks.
+    /// Interval between two cycles of watermark checks.
     fn check_interval(&self) -> Duration {
         (self.grace / CHECKS_PER_GRACE).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)
     }
@@ -112,8 +119,9 @@ impl TombstoneGc {
         replicas.map(|&peer| verified.get(slot, peer)).min().unwrap_or(Hlc(u64::MAX))
     }
 
-    /// Records the slot's verified time. The slot is *settled* if that anti-entropy session started long
-    /// enough after all replicas hid the keys that are dead at the watermark.
+    /// Records `verified` as the slot's verified time. The slot becomes *settled* for its `counted` watermark
+    /// if the anti-entropy sessions that produced this time started at least [`SETTLE_MARGIN`] after that
+    /// watermark last advanced.
     fn update_settled(&mut self, now: MonoMicros, slot: Slot, verified: Hlc) {
         let Some(state) = self.slot_states.get_mut(usize::from(slot)) else { return };
         state.verified = verified;
@@ -125,9 +133,8 @@ impl TombstoneGc {
         }
     }
 
-    /// Returns the minimum progress of all replicas of `slot` (`None` if any lacks a recent report), and the
-    /// highest `hidden` watermark of another replica, which that replica derived from the reports of all
-    /// replicas.
+    /// Returns the minimum progress of all replicas of `slot` (`None` if any of them has no recent report),
+    /// and the highest `hidden` watermark that another replica has reported.
     fn aggregate_reports(
         &mut self,
         now: MonoMicros,
@@ -146,7 +153,8 @@ impl TombstoneGc {
         (minimum, peer_hidden_max)
     }
 
-    /// The watermarks of `slot` that the replicas' minimum progress `minimum` permits.
+    /// The highest watermarks that `slot` may advance to, given that `minimum` is the minimum progress of its
+    /// replicas.
     fn next_watermarks(
         &self,
         now: Now,
@@ -166,7 +174,8 @@ impl TombstoneGc {
         }
     }
 
-    /// Rounds `limit_ms` down to the watermark grid of `slot`, so that all replicas choose the same values.
+    /// Rounds `limit_ms` down to a timestamp that `slot` may use as a watermark. These timestamps form a
+    /// fixed, evenly spaced grid, so that all replicas choose the same values.
     fn round_to_grid(&self, slot: Slot, limit_ms: u64) -> Hlc {
         let increment_ms = (millis(self.grace) / INCREMENTS_PER_GRACE).max(1);
         let group = u64::from(slot) * SLOT_GROUPS / u64::from(SLOTS);

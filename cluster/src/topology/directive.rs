@@ -1,7 +1,9 @@
-//! Operator directives: the desired state of the ring.
+//! Operator directives: the changes to the ring that operators have requested, such as the removal of a node.
 //!
-//! The directives for each member and for the replication factor are last-write-wins registers. Without a
-//! directive, an owner keeps its share, and a member that owns nothing is to receive its configured share.
+//! Each member has at most one directive, and so does the replication factor. Of two directives on the same
+//! subject, the one with the greater version wins. An owner without a directive keeps its current share of
+//! the ring. Any other member without a directive should receive the share that its own settings (`rack` and
+//! `vnodes`) specify.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,9 +21,10 @@ use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 pub enum Directive {
     /// The member should own a share of the ring.
     Own {
-        /// Its failure domain. `None` counts as its own rack.
+        /// The member's failure domain. With `None`, the member is treated as the only node of a separate
+        /// rack.
         rack: Option<String>,
-        /// Its weight, 1 to [`VNODES_MAX`].
+        /// The member's number of virtual nodes, from 1 to [`VNODES_MAX`].
         vnodes: u32,
     },
     /// The member should hand off its data and leave permanently.
@@ -46,7 +49,8 @@ impl Directives {
         self.members.get(&member).map(|(_, directive)| directive)
     }
 
-    /// Merges in the newer directives of `other`. Returns whether anything changed.
+    /// Adopts each directive of `other` that is newer than the corresponding one in `self`. Returns whether
+    /// anything changed.
     pub(super) fn merge(&mut self, other: &Directives) -> bool {
         let mut is_changed = other.replication_factor > self.replication_factor;
         self.replication_factor = self.replication_factor.max(other.replication_factor);
@@ -137,8 +141,8 @@ impl Topology {
         is_valid
     }
 
-    /// Issues directives at `version` that keep the ring as it is, canceling all pending joins and
-    /// departures.
+    /// Cancels all pending changes to the ring, such as joins and departures, by issuing directives at
+    /// `version` that describe the ring as it is now.
     pub fn cancel_pending_changes(&mut self, version: Version) {
         let desired = self.desired_layout();
         let layout = self.plan.layout.clone();
@@ -154,14 +158,17 @@ impl Topology {
         }
     }
 
-    /// Forced recovery: removes the owners `lost` at `version`, although no majority remains to decide
-    /// that. Returns `false` if no owner would remain.
+    /// Forced recovery: removes the owners in `lost` from the ring without a Paxos decision, for use when a
+    /// majority of the owners is gone. The directives that record the removal are issued at `version`.
+    /// Returns `false` if no owner would remain.
     ///
     /// An operator must have declared these nodes, or their disks, permanently lost. Data that only they held
-    /// is lost. An owner that has returned with an empty disk rejoins as a new one.
+    /// is lost. An owner that has returned with an empty disk is removed too, and then joins again like a new
+    /// node.
     ///
-    /// Recovery starts a new *era*, whose epochs exceed all earlier ones. If it runs on two nodes
-    /// concurrently, the later one wins everywhere.
+    /// A forced recovery starts a new *era* ([`Plan::era`]): it increments the high bits of the epoch, so
+    /// that the new epoch exceeds all earlier ones. If two nodes force a recovery concurrently, all nodes end
+    /// up with the plan of the later recovery.
     pub fn force_recovery(&mut self, lost: &BTreeSet<NodeId>, version: Version) -> bool {
         let mut owners = self.plan.layout.owners.clone();
         owners.retain(|id, _| !lost.contains(id));
@@ -179,15 +186,17 @@ impl Topology {
         true
     }
 
-    /// Whether the owner `id` has returned with an empty disk that the plan does not record yet.
+    /// Whether the owner `id` has returned with an empty disk, and the plan still records the ID of its old
+    /// disk.
     #[must_use]
     pub fn has_lost_disk(&self, id: NodeId) -> bool {
         let (share, member) = (self.plan.layout.owners.get(&id), self.members.get(&id));
         share.zip(member).is_some_and(|(share, member)| share.disk_id != member.disk_id)
     }
 
-    /// The desired layout, derived from the members and the directives. In it, joining nodes have their own
-    /// tokens.
+    /// The layout that the ring should have, given the members and the directives. In this layout, the tokens
+    /// of a joining node are derived from its own ID. The node may still inherit the tokens of a departing
+    /// node when the transition starts.
     #[must_use]
     pub fn desired_layout(&self) -> Layout {
         let layout = &self.plan.layout;
@@ -212,7 +221,8 @@ impl Topology {
     pub fn state(&self, member: NodeId) -> Option<MemberState> {
         self.members.get(&member)?;
         let is_owner = self.plan.layout.owners.contains_key(&member);
-        // A future owner may already be an owner, through a decision that this node has not received yet.
+        // A member of the transition's target layout may in fact be an owner already: the transition may have
+        // been completed by a Paxos decision that this node has not received yet.
         let is_future_owner =
             self.plan.transition.as_ref().is_some_and(|change| change.layout.owners.contains_key(&member));
         Some(match self.directives.get(member) {

@@ -1,10 +1,10 @@
 //! Member expiry: invalidates the data of a member that was down for longer than tombstones are kept.
 //!
 //! Tombstone GC removes a tombstone once all replicas have it and it is older than the grace period. A member
-//! that stays down longer would block GC indefinitely, so the others continue without it, and the member
-//! *expires*. It may have missed a tombstone that is now gone, in which case its data would resurrect the
-//! deleted key. Expiry is recorded in the topology, because a node that runs GC without a member must be sure
-//! that all other nodes reject that member's data.
+//! that stays down longer would block GC indefinitely, so the other members continue GC without it, and the
+//! absent member *expires*. An expired member may have missed a tombstone that is now gone, in which case its
+//! data would resurrect the deleted key. Expiry is recorded in the topology, because a node that runs GC
+//! without a member must be sure that all other nodes reject that member's data.
 
 use std::collections::BTreeSet;
 
@@ -12,20 +12,22 @@ use super::Topology;
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader};
 
-/// The expiry of a member. Expiries of one member are ordered by `incarnation`, then by `rejoin_incarnation`.
+/// The record that a member has expired. Two expiries of one member are ordered by `incarnation`, then by
+/// `rejoin_incarnation`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberExpiry {
     /// The member's incarnation when it expired. Never zero.
     pub incarnation: u64,
-    /// The incarnation with which it returned empty, greater than `incarnation`. Zero until it returns.
+    /// The incarnation with which the member returned with an empty store, which is greater than
+    /// `incarnation`. Zero until the member returns in that way.
     pub rejoin_incarnation: u64,
 }
 
 impl MemberExpiry {
     /// Whether the data that the member holds under `incarnation` is expired.
     ///
-    /// Until the member returns empty this holds for every incarnation, because a restart raises the
-    /// incarnation without wiping the disk.
+    /// Until the member returns with an empty store, the result is `true` for every incarnation, because a
+    /// restart raises the incarnation without wiping the disk.
     #[must_use]
     pub const fn covers(self, incarnation: u64) -> bool {
         self.rejoin_incarnation == 0 || incarnation < self.rejoin_incarnation
@@ -50,7 +52,8 @@ impl MemberExpiry {
 impl Topology {
     /// Expires `member`, whose latest known incarnation is `incarnation`. Returns whether anything changed.
     ///
-    /// Does nothing if the member is not an owner, or has returned with a higher incarnation.
+    /// Does nothing if the member is not an owner, is already expired, or has an incarnation other than
+    /// `incarnation` in the topology (for example because it has restarted).
     pub fn expire_member(&mut self, member: NodeId, incarnation: u64) -> bool {
         let is_known = self.members.get(&member).is_some_and(|existing| existing.incarnation == incarnation);
         let is_owner = is_known && incarnation > 0 && self.plan.layout.owners.contains_key(&member);
@@ -78,13 +81,14 @@ impl Topology {
         self.expiries.get(&member).is_some_and(|expiry| expiry.covers(incarnation))
     }
 
-    /// The expired members that have not returned.
+    /// The expired members that have not yet returned with an empty store.
     #[must_use]
     pub fn expired_members(&self) -> BTreeSet<NodeId> {
         self.expiries.iter().filter(|(_, expiry)| expiry.rejoin_incarnation == 0).map(|(&id, _)| id).collect()
     }
 
-    /// Keeps the greater of `expiry` and the member's recorded expiry. Returns whether the record changed.
+    /// Keeps the greater of `expiry` and the member's recorded expiry. Returns whether the recorded expiry
+    /// changed.
     pub(super) fn merge_expiry(&mut self, member: NodeId, expiry: MemberExpiry) -> bool {
         let existing = self.expiries.entry(member).or_default();
         let is_later = expiry > *existing;

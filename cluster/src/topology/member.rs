@@ -55,14 +55,16 @@ impl fmt::Display for Endpoint {
 /// A member's lifecycle state ([`Topology::state`](super::Topology::state)).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
-    /// Admitted after bootstrap. Coordinates requests, but owns no slots yet.
+    /// The member was admitted to an existing cluster. It coordinates requests, but owns no slots yet.
     Joining,
-    /// Owns its share of the ring.
+    /// The member owns its share of the ring.
     Active,
-    /// Has a directive to leave, but still owns a share until others have its data, or is about to own one
-    /// until that transition is rolled back.
+    /// An operator has told the member to leave, but the ring still includes it. Either it owns a share,
+    /// which it keeps until other nodes have its data, or a ring transition that would make it an owner has
+    /// yet to be rolled back.
     Leaving,
-    /// Has left permanently. The entry is kept so that merging an older topology cannot resurrect the member.
+    /// The member has left permanently. Its entry is kept so that merging an older topology cannot resurrect
+    /// the member.
     Left,
 }
 
@@ -91,21 +93,25 @@ pub struct Member {
     pub incarnation: u64,
     /// The number of changes to this entry within the incarnation.
     pub revision: u64,
-    /// The disk ID: the incarnation at which the node started with an empty disk. It identifies an owner as a
-    /// Paxos acceptor.
+    /// The disk ID: the incarnation at which the node started with an empty disk. An owner's Paxos votes
+    /// count only while this ID equals the one in its [`OwnerShare`](super::OwnerShare), because a node that
+    /// loses its disk also loses its Paxos promises.
     pub disk_id: u64,
     /// The address for Redis clients.
     pub client_addr: Endpoint,
-    /// The TLS port for Redis clients on the same host, or 0 if there is none.
+    /// The port on which the node accepts Redis clients over TLS, or 0 if there is none. The host is that of
+    /// `client_addr`.
     pub tls_port: u16,
     /// The address for peers.
     pub peer_addr: Endpoint,
-    /// The configured rack, or failure domain. `None` counts as its own rack.
+    /// The configured rack, or failure domain. With `None`, the node is treated as the only node of a
+    /// separate rack.
     pub rack: Option<String>,
-    /// The configured weight in vnodes, at most [`VNODES_MAX`]. The effective rack and weight are those of
-    /// its [`OwnerShare`](super::OwnerShare).
+    /// The configured number of virtual nodes, at most [`VNODES_MAX`]. The rack and the number that the ring
+    /// actually uses may differ from the configured ones: they are in the node's
+    /// [`OwnerShare`](super::OwnerShare).
     pub vnodes: u32,
-    /// The version of Gyre it runs.
+    /// The version of Gyre that the node runs.
     pub build: String,
 }
 

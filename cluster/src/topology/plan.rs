@@ -1,7 +1,8 @@
-//! The plan: the current ring assignment and any ring transition in progress.
+//! The plan: the part of the topology that says which nodes currently own which share of the ring, and which
+//! ring transition is in progress, if any.
 //!
-//! The owners decide each step by Paxos ([`crate::paxos`]), and each step is a new epoch. Both sides of a
-//! network partition therefore only ever use rings that a majority chose.
+//! The owners decide each change to the plan by Paxos ([`crate::paxos`]), and each change starts a new epoch.
+//! Both sides of a network partition therefore only ever use rings that a majority chose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use crate::paxos::Voter;
 use crate::ring::{Ring, RingMember, VNODES_MAX};
 use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
-/// The bits of an epoch above this position are its era ([`Plan::era`]).
+/// An epoch shifted right by this many bits is its era, which counts forced recoveries ([`Plan::era`]).
 pub(super) const ERA_SHIFT: u32 = 48;
 
 /// One node's share of the ring.
@@ -22,12 +23,13 @@ pub struct OwnerShare {
     /// The node's [`Member::disk_id`](super::Member::disk_id) when it became an owner. If the node has lost
     /// its disk since, it has lost its Paxos promises and has no vote.
     pub disk_id: u64,
-    /// Its failure domain. `None` counts as its own rack.
+    /// The node's failure domain. With `None`, the node is treated as the only node of a separate rack.
     pub rack: Option<String>,
-    /// Its weight, 1 to [`VNODES_MAX`].
+    /// The node's number of virtual nodes, from 1 to [`VNODES_MAX`].
     pub vnodes: u32,
-    /// The node ID from which its tokens are derived: its own, or that of a node that it replaced, so that no
-    /// other data moves.
+    /// The node ID from which the node's tokens are derived. This is normally its own ID. A node that
+    /// replaces another one inherits that node's tokens, so that only the data of the replaced node has to
+    /// move.
     pub token_source: NodeId,
 }
 
@@ -43,7 +45,8 @@ pub struct Layout {
 /// The phase of a ring transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TransitionPhase {
-    /// New owners stream their future data. Requests still go to the old owners only.
+    /// The new owners copy the data of the slots that they will own. Requests still go to the old owners
+    /// only.
     Streaming,
     /// Each request needs a joint quorum of old and new owners, while the remaining differences are streamed.
     Bridge,
@@ -67,8 +70,8 @@ pub struct Rings {
     pub current: Arc<Ring>,
     /// The ring that routes requests. In the bridge phase it includes the new owners.
     pub routing: Arc<Ring>,
-    /// The nodes that store each slot or are about to: both old and new owners, from the start of a
-    /// transition.
+    /// The ring of all nodes that store a slot or are about to. During either phase of a transition, it
+    /// includes both the old and the new owners.
     pub joint: Arc<Ring>,
 }
 
@@ -81,13 +84,15 @@ impl Default for Rings {
     }
 }
 
-/// The ring assignment of one epoch. See the [module](self). Plans are ordered by epoch, and plans with the
-/// same epoch are equal.
+/// The layout of the ring and the state of any transition, as decided for one epoch. See the [module](self).
+/// Plans are ordered by epoch, and plans with the same epoch are equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Plan {
-    /// The number of decisions so far, starting with 1 at bootstrap.
+    /// The plan's sequence number. It is 1 at bootstrap, and each Paxos decision increments it. A forced
+    /// recovery makes it jump ahead ([`Plan::era`]).
     pub epoch: u64,
-    /// The epoch at which the current request routing took effect.
+    /// The epoch since which requests have been routed by the current [`Rings::routing`]. Epochs that do not
+    /// affect routing, such as the start of the streaming phase, leave this field unchanged.
     pub routed_since: u64,
     /// The current layout.
     pub layout: Layout,
@@ -174,8 +179,8 @@ impl Plan {
         Plan { epoch: 1, routed_since: 1, layout, transition: None }
     }
 
-    /// The plan's *era*: the number of forced recoveries without a majority of owners
-    /// ([`force_recovery`](super::Topology::force_recovery)).
+    /// The plan's *era*: the number of times that an operator has forced a recovery because a majority of the
+    /// owners was lost ([`force_recovery`](super::Topology::force_recovery)).
     pub fn era(&self) -> u64 {
         self.epoch >> ERA_SHIFT
     }

@@ -1,5 +1,5 @@
-//! Topology tests: merging is commutative, associative and idempotent, the encoding round-trips, and member
-//! identities are fenced.
+//! Topology tests: merging is commutative, associative and idempotent, the encoding round-trips, and the
+//! rules for admitting, restarting, expiring and removing members hold.
 
 use std::collections::BTreeSet;
 
@@ -62,7 +62,8 @@ fn any_topology() -> impl Strategy<Value = Topology> {
             let members = members.into_iter().map(|member| (member.id, member)).collect();
             let mut topology = Topology { members, flush_versions, plan, expiries, ..cluster(&[]) };
             for (id, hlc, directive) in directives {
-                // Make the version depend on the directive, since one version identifies one directive.
+                // In a real cluster, different directives have different versions, so derive the version from
+                // the member and the kind of directive.
                 let node = id * 8 + u64::from(matches!(directive, Directive::Leave { .. }));
                 topology.set_directive(NodeId(id), Version { hlc: Hlc(hlc), node }, directive);
             }
@@ -219,7 +220,7 @@ fn directives_set_the_desired_layout_until_they_are_canceled() {
     assert_eq!(
         topology.state(NodeId(4)),
         Some(MemberState::Leaving),
-        "other nodes may already consider it an owner"
+        "other nodes may already consider node 4 an owner"
     );
 }
 
@@ -342,5 +343,5 @@ fn forced_recovery_starts_an_era_above_all_earlier_epochs() {
     assert_eq!(merged(&earlier, &later).plan, later.plan, "the later recovery wins");
     topology.admit(&Member { incarnation: 9, ..member(2) }).unwrap();
     assert!(topology.force_recovery(&BTreeSet::from([2, 3].map(NodeId)), version_at(5)));
-    assert_eq!(topology.state(NodeId(2)), Some(MemberState::Joining), "it has returned with an empty disk");
+    assert_eq!(topology.state(NodeId(2)), Some(MemberState::Joining), "node 2 returned with an empty disk");
 }

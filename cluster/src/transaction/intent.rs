@@ -1,4 +1,6 @@
-//! Intents: the writes that a coordinator asks a participant to prepare, and that the participant persists.
+//! Intents: the writes that the coordinator of a transaction asks a participant to prepare, and that the
+//! participant persists. A *participant* is a node that takes part in the two-phase commit because it stores
+//! one of the transaction's keys.
 
 use gyre_storage::{Hlc, KeyRef, Record, Slot, Version};
 
@@ -6,8 +8,8 @@ use crate::key::KeyBuf;
 use crate::level::QuorumMode;
 use crate::node::NodeId;
 
-/// Identifies one attempt to commit a transaction. It is a version assigned by the coordinator, and therefore
-/// unique across restarts.
+/// Identifies one attempt to commit a transaction. The ID is a version that the coordinator assigns, and is
+/// therefore unique even across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TransactionId(pub Version);
 
@@ -19,22 +21,24 @@ impl TransactionId {
     }
 }
 
-/// The part of a transaction that concerns one key: what it has read and what it writes.
+/// The part of a transaction that concerns one key: the state in which the transaction has read the key, and
+/// the rows that it writes to the key. A transaction has one part for each key that it accesses.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Part {
     pub(crate) key: KeyBuf,
     /// The [digest](Record::digest) of the record that the transaction has read.
     pub read_digest: u64,
-    /// The rows that the transaction writes; absent if it has only read the key.
+    /// The rows that the transaction writes to the key, or [`Record::ABSENT`] if it only reads the key.
     pub rows: Record,
-    /// Whether participants lock the key and compare it with `read_digest`. They skip both if the key's
-    /// quorum needs fallbacks.
+    /// Whether participants must lock the key and check that its record still has the digest `read_digest`.
+    /// They do neither at the consistency level ONE, or if too few of the key's replicas are up to form a
+    /// quorum without fallbacks.
     pub(crate) is_validated: bool,
 }
 
 impl Part {
-    /// The part for `key`, whose record was read with the digest `read_digest`, and to which `rows` are to be
-    /// written.
+    /// Creates the part for `key`. The transaction has read a record with the digest `read_digest`, and
+    /// writes `rows`.
     #[must_use]
     pub fn new(key: KeyBuf, read_digest: u64, rows: Record) -> Part {
         Part { key, read_digest, rows, is_validated: true }
@@ -49,22 +53,25 @@ impl Part {
         !self.rows.is_absent()
     }
 
-    /// Whether the transaction may commit at a replica that holds `record`.
+    /// Whether this part is valid at a replica that holds `record`: the key is unchanged since the
+    /// transaction read it, and any rows that the transaction writes are newer than the record.
     pub(crate) fn matches(&self, record: &Record) -> bool {
         let is_newest = !self.writes() || record.newest_version() < self.rows.newest_version();
         is_newest && record.digest() == self.read_digest
     }
 }
 
-/// The nodes of a transaction. They are fixed when it begins, regardless of later ring transitions.
+/// The nodes that take part in committing a transaction. They are chosen when the commit begins, and later
+/// ring transitions do not change them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransactionMembers {
-    /// The Paxos acceptors of its outcome: 1 to 8 replicas of `slot`.
+    /// The Paxos acceptors that vote on the transaction's outcome: 1 to 8 replicas of `slot`.
     pub(crate) acceptors: Vec<NodeId>,
-    /// The coordinator, the acceptors and all participants, ascending.
+    /// The coordinator, the acceptors and all participants, in ascending order of node ID.
     pub(crate) nodes: Vec<NodeId>,
+    /// The slot of the key whose replicas were chosen as the acceptors.
     pub(crate) slot: Slot,
-    /// The epoch of the ring by which they were chosen.
+    /// The epoch of the ring from which these nodes were chosen.
     pub(crate) epoch: u64,
 }
 
@@ -72,15 +79,16 @@ pub struct TransactionMembers {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Intent {
     pub id: TransactionId,
-    /// When the transaction first tried to commit. The older of two conflicting transactions waits, and the
-    /// younger aborts.
+    /// When the transaction first tried to commit. This time prevents deadlock (wait-die): a transaction
+    /// waits for a key that a younger transaction has locked, but aborts if an older one has locked it.
     pub(crate) started_at: Hlc,
-    /// The total size of the keys and rows that the transaction writes, across all nodes. Participants extend
-    /// their timeouts in proportion.
+    /// The total size of the keys and rows that the transaction writes, across all nodes. The larger it is,
+    /// the longer the timeouts that participants use for the transaction.
     pub(crate) total_bytes: u32,
     pub(crate) quorum_mode: QuorumMode,
-    /// `None` if the transaction only reads: the participant then validates, and persists nothing.
+    /// The nodes of the transaction. `None` if the transaction only reads, in which case the participant
+    /// validates the keys but persists nothing.
     pub(crate) members: Option<TransactionMembers>,
-    /// The keys that the participant is a replica of, or a fallback for.
+    /// One [`Part`] for each key of the transaction for which the participant is a replica or a fallback.
     pub parts: Vec<Part>,
 }

@@ -1,12 +1,12 @@
 //! Transactions: atomic reads and writes of several keys, by optimistic concurrency control.
 //!
-//! 1. A transaction runs on a [`WriteSet`], which holds both its read set and its write set: the records that
-//!    its node has read, overlaid with the transaction's own rows. The run has no external effect, so it can
-//!    be discarded and repeated.
-//! 2. It is [committed](crate::coordinator::Coordinator::commit) by two-phase commit. A majority of each
-//!    key's replicas validates the read set and persists an [`Intent`]. The outcome is then decided by
-//!    [Paxos](paxos).
-//! 3. If a key has changed in the meantime, the transaction runs again.
+//! 1. A transaction runs on a [`WriteSet`], which despite its name also holds the read set: it contains every
+//!    record that the transaction has read, with the transaction's own rows applied on top. The run has no
+//!    external effect, so it can be discarded and repeated.
+//! 2. The transaction is [committed](crate::coordinator::Coordinator::commit) by two-phase commit. A majority
+//!    of each key's replicas checks that the key is unchanged since it was read, and persists an [`Intent`].
+//!    The outcome is then decided by [Paxos](paxos).
+//! 3. If a key has changed since it was read, the transaction runs again.
 
 mod intent;
 pub mod paxos;

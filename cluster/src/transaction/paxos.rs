@@ -2,19 +2,21 @@
 //! per transaction.
 //!
 //! The coordinator owns ballot zero. It proposes *commit* at that ballot, without phase 1, once a majority of
-//! each key's replicas has prepared. Any other node of the transaction may run a higher ballot: it adopts the
-//! highest vote that a majority of the acceptors reports, and proposes *abort* if there is none.
+//! each key's replicas has prepared. Any other node of the transaction may run a higher ballot: it asks a
+//! majority of the acceptors for their last votes, and proposes the decision of the vote with the highest
+//! ballot, or *abort* if none of them has voted.
 //!
 //! Deviations from the paper:
 //!
-//! - There is one instance per transaction, not one per participant, as with CockroachDB's transaction
-//!   records.
-//! - Records are deleted once every node of the transaction knows the decision. So that a delayed request
-//!   cannot revive a deleted record, an acceptor votes at ballot zero only while it holds the intent, and
-//!   otherwise only at the ballot that it promised last.
-//! - An acceptor that may have lost its record [abstains](PaxosReply::Abstained).
+//! - The paper runs one Paxos instance per participant. Gyre runs one per transaction, and each node keeps
+//!   its state in a [`TransactionRecord`], similar to CockroachDB's transaction records.
+//! - Transaction records are deleted once every node of the transaction knows the decision. A delayed request
+//!   must not make an acceptor vote again after that. An acceptor therefore votes at ballot zero only while
+//!   it holds the intent, and at a higher ballot only if that is the ballot that it promised last.
+//! - An acceptor that may have lost its transaction record [abstains](PaxosReply::Abstained).
 //!
-//! Links deliver a request at most once. `cluster/tests/commit` model-checks these types.
+//! The protocol relies on the links between nodes to deliver each request at most once.
+//! `cluster/tests/commit` model-checks these types.
 
 /// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,12 +53,12 @@ pub struct Vote {
 /// A request to a node of a transaction. The node replies only when the resulting state is on its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PaxosRequest {
-    /// Accept *commit* at ballot zero. If `is_decisive`, the receiver's vote completes a majority, and it
-    /// commits at once.
+    /// Accept *commit* at ballot zero. If `is_decisive` is set, the receiver's vote completes a majority, so
+    /// the receiver commits the transaction at once.
     Commit { is_decisive: bool },
     /// Paxos phase 1: reject lower ballots from now on, and report the last vote.
     Promise(Ballot),
-    /// Paxos phase 2.
+    /// Paxos phase 2: accept this vote.
     Accept(Vote),
     /// The decision is final: apply or discard the intent.
     Decide(Decision),
@@ -65,16 +67,19 @@ pub enum PaxosRequest {
 /// The reply to a [`PaxosRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PaxosReply {
+    /// The acceptor has promised `ballot`. `accepted` is its last vote, if any.
     Promised {
         ballot: Ballot,
         accepted: Option<Vote>,
     },
+    /// The acceptor has accepted the proposal of this ballot.
     Accepted(Ballot),
-    /// The acceptor has promised this ballot instead.
+    /// The acceptor has refused the request. The value is the ballot that it promised last.
     Rejected(Ballot),
     /// The node knows the decision, and has applied or discarded its intent.
     Decided(Decision),
-    /// The acceptor may have lost its record with its disk, or has left the cluster.
+    /// The acceptor does not vote, because it may have lost its transaction record together with other data
+    /// on its disk, or because it has left the cluster.
     Abstained,
 }
 
@@ -87,8 +92,8 @@ pub struct TransactionRecord {
 }
 
 impl PaxosRequest {
-    /// Whether a node that has no record of the transaction creates one for this request. Such a node rejects
-    /// all other requests.
+    /// Whether a node that has no record of the transaction creates one for this request. If the result is
+    /// `false`, a node without a record rejects the request.
     #[must_use]
     pub const fn creates_record(self) -> bool {
         matches!(self, PaxosRequest::Promise(_) | PaxosRequest::Decide(_))
@@ -96,8 +101,8 @@ impl PaxosRequest {
 }
 
 impl TransactionRecord {
-    /// Handles `request`. `is_prepared` states that the node holds the transaction's intent, and
-    /// `is_store_intact` that it cannot have lost an earlier vote.
+    /// Handles `request`. `is_prepared` says whether the node holds the transaction's intent.
+    /// `is_store_intact` is `false` if the node may have lost data, and with it an earlier vote.
     pub fn handle(&mut self, request: PaxosRequest, is_prepared: bool, is_store_intact: bool) -> PaxosReply {
         if let Some(decision) = self.decision {
             return PaxosReply::Decided(decision);
@@ -144,22 +149,27 @@ pub enum NextStep {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Proposer {
     ballot: Ballot,
+    /// The set of all acceptors.
     acceptors: u8,
-    /// `None` in phase 1.
+    /// The decision that is being proposed in phase 2. `None` in phase 1.
     proposal: Option<Decision>,
+    /// The vote with the highest ballot that any acceptor has reported in phase 1.
     highest_vote: Option<Vote>,
+    /// The final decision, if an acceptor has replied that it knows it.
     learned: Option<Decision>,
+    /// The acceptors that have granted the request of the current phase.
     granted: u8,
+    /// The acceptors that have rejected the request, or from which no reply will arrive.
     failed: u8,
     abstained: u8,
 }
 
 impl Proposer {
-    /// Starts `ballot` with the given number of `acceptors`. The caller sends [`PaxosRequest::Promise`], or
-    /// at ballot zero [`PaxosRequest::Commit`].
+    /// Starts `ballot` with the given number of `acceptors`. The caller must then send them
+    /// [`PaxosRequest::Commit`] if `ballot` is zero, and [`PaxosRequest::Promise`] otherwise.
     ///
     /// # Panics
-    /// If there are not 1 to 8 acceptors.
+    /// If `acceptors` is not between 1 and 8.
     #[must_use]
     pub fn new(ballot: Ballot, acceptors: usize) -> Proposer {
         assert!((1..=8).contains(&acceptors), "a transaction has 1 to 8 acceptors");
@@ -195,7 +205,7 @@ impl Proposer {
         }
     }
 
-    /// Whether the vote of any one further acceptor completes a majority.
+    /// Whether one more vote would complete a majority.
     #[must_use]
     pub fn is_one_vote_short(&self) -> bool {
         2 * (self.granted.count_ones() + 1) > self.acceptors.count_ones()
@@ -219,9 +229,10 @@ impl Proposer {
         NextStep::Propose { vote: Vote { ballot: self.ballot, decision }, acceptors: promised }
     }
 
-    /// Whether `acceptors` are a majority, or include every acceptor that does not abstain. These two kinds
-    /// of quorum intersect unless a majority has lost its records; in that case the second kind keeps the
-    /// transaction from being in doubt forever.
+    /// Whether the set `acceptors` is a quorum: either it is a majority, or it includes every acceptor that
+    /// does not abstain. Any two quorums intersect, unless half or more of the acceptors have lost their
+    /// transaction records. In that case no majority can vote, and without the second kind of quorum the
+    /// transaction would stay in doubt forever.
     fn is_quorum(&self, acceptors: u8) -> bool {
         2 * acceptors.count_ones() > self.acceptors.count_ones()
             || acceptors | self.abstained == self.acceptors

@@ -1,10 +1,16 @@
-//! The encoding of intents, transaction records and Paxos messages, between nodes and in the transaction log.
+//! The encoding of intents, transaction records and Paxos messages. It is used both between nodes and on
+//! disk, in the *transaction log* (the store's `transactions` column family).
+//!
+//! In the grammar below, `|` separates consecutive fields, and `{ x }` is any number of `x`. A *part*
+//! ([`Part`]) is what the transaction reads and writes for one key. Its `rows` are an encoded [`Record`],
+//! whereas `state` is a [`TransactionRecord`].
 //!
 //! ```text
 //! intent  = id: hlc u64, node u64 | started_at u64 | total_bytes u32 | is_strict u8 | option of members | { part }
 //! members = slot u16 | epoch u64 | acceptors: count u16, { node u64 } | nodes: count u16, { node u64 }
-//! part    = database u8 | is_validated u8 | key: length varint, bytes | read_digest u64 | rows: length varint, record
-//! record  = promised: ballot | option of vote | option of decision u8
+//! part    = database u8 | needs_validation u8 | key: length varint, bytes
+//!           | read_digest u64 | rows: length varint, bytes
+//! state   = promised: ballot | option of vote | option of decision u8
 //! vote    = ballot | decision u8
 //! ballot  = round u32 | node u64
 //! ```
@@ -27,7 +33,7 @@ impl Intent {
         self.encode_with(self.parts.iter())
     }
 
-    /// Like [`Intent::encode`], with `parts` instead of the intent's own.
+    /// Like [`Intent::encode`], but encodes the given `parts` instead of `self.parts`.
     pub(crate) fn encode_with<'a>(&self, parts: impl Iterator<Item = &'a Part>) -> Vec<u8> {
         let mut out = Vec::with_capacity(256);
         for number in [self.id.0.hlc.0, self.id.0.node, self.started_at.0] {
@@ -148,6 +154,7 @@ impl PaxosReply {
     }
 }
 
+/// Appends `tag`, the byte that identifies an enum variant, and returns `out` for appending the fields.
 fn tagged(out: &mut Vec<u8>, tag: u8) -> &mut Vec<u8> {
     out.push(tag);
     out

@@ -10,20 +10,21 @@ use crate::key::KeyBuf;
 use crate::rmw::{self, Rmw, RmwError, RmwReply, limits};
 use crate::topology::DatabaseRange;
 
-/// The keys that a transaction has accessed, with its own writes applied.
+/// The records of all keys that a transaction has read or written, with the transaction's own writes applied.
 #[derive(Debug, Default)]
 pub struct WriteSet {
     keys: HashTable<Entry>,
     written_bytes: usize,
-    /// The sum of [`gyre_storage::repeated_name_bytes`] over all writes. The limit applies to the sum,
-    /// because they are committed together.
+    /// The bytes that the transaction's writes spend on repeating a long key name in the row of every element
+    /// ([`gyre_storage::repeated_name_bytes`]). The limit on these bytes applies to the sum over all writes,
+    /// because the writes are committed together.
     repeated_name_bytes: usize,
 }
 
 #[derive(Debug)]
 struct Entry {
     key: KeyBuf,
-    /// The record as read.
+    /// The record as the transaction first read it.
     original: Record,
     /// The record with the transaction's own rows applied.
     current: Record,
@@ -35,11 +36,14 @@ struct Entry {
 pub struct WriteSetEnv<'a> {
     /// The current time, which is frozen while the transaction runs.
     pub now: UnixMillis,
-    /// The actor of this node's counters, and the writer ID for its list elements. See
+    /// The actor under which this node writes its own cells of a key. See
     /// [`CoordinatorConfig`](crate::coordinator::CoordinatorConfig).
     pub actor: u64,
+    /// The ID that takes the place of `actor` when this node modifies a collection or increments a counter.
+    /// The node switches to a new writer ID whenever one of its writes may be stored on other replicas but
+    /// not locally.
     pub writer_id: u64,
-    /// Assigns a version of this node that is later than the given one.
+    /// Returns a new version from this node's clock that is later than the given version.
     pub stamp: &'a dyn Fn(Version) -> Version,
 }
 
@@ -73,7 +77,8 @@ impl WriteSet {
         }
     }
 
-    /// Applies `rmw`, which must have no causal context, to `key`, which must have been read.
+    /// Applies `rmw` to `key`. The key must have been added with [`WriteSet::read`], and `rmw` must not carry
+    /// a causal context.
     ///
     /// # Errors
     /// The key's record does not permit the operation. The write set is then unchanged.
@@ -87,9 +92,11 @@ impl WriteSet {
         let entry = entry.ok_or(RmwError::BadContext)?;
         let actor = match rmw {
             Rmw::Collection { .. } => env.writer_id,
-            // Use a different cell than an INCR outside a transaction, which builds on the local record. The
-            // rows of an in-doubt transaction may be stored only on other replicas. The writer ID then
-            // changes, so that the next increment does not overwrite them.
+            // Do not use the counter cell of `env.actor`, which an `INCR` outside a transaction updates from
+            // the local record alone. If this transaction ends up in doubt, its rows may be stored only on
+            // other replicas, and such an `INCR` would overwrite them. A cell derived from the writer ID is
+            // safe: the node switches to a new writer ID in that case, so its next increment goes to another
+            // cell.
             Rmw::Add { .. } => env.writer_id.wrapping_add(1),
             _ => env.actor,
         };
@@ -130,14 +137,15 @@ impl WriteSet {
         written.map(|entry| (&entry.key, &entry.original, &entry.current))
     }
 
-    /// Converts the read and write sets into the parts to commit.
+    /// Converts the set into the input of the commit: one [`Part`] per key, with the digest of the record
+    /// that was read and the rows to write.
     pub fn into_parts(self) -> Vec<Part> {
         let part = |entry: Entry| Part::new(entry.key, entry.original.digest(), entry.rows);
         self.keys.into_iter().map(part).collect()
     }
 
-    /// Overlays the transaction's writes on a scan `page` of database `db` that covers `range`, a range of
-    /// ring position prefixes.
+    /// Adjusts `page`, one page of a key scan of database `db`, so that it reflects the transaction's writes.
+    /// `range` is the range of ring positions ([`KeyRef::prefix`]) that was scanned.
     pub fn overlay_page(&self, db: u8, range: Range<u64>, page: &mut KeysPage, now: UnixMillis) {
         let position = |name: &[u8]| u64::from(KeyRef::new(db, name).prefix());
         for (key, _, current) in self.written().filter(|(key, ..)| key.key().db == db) {

@@ -1,23 +1,25 @@
 //! Ring transitions (rebalancing): nodes join, leave or change their share without losing or hiding any
 //! acknowledged write.
 //!
-//! A transition has two phases ([`TransitionPhase`](crate::topology::TransitionPhase)), each decided by a
-//! majority of the owners ([`crate::paxos`]):
+//! The current layout of the ring and the state of any transition are recorded in the [`Plan`]. A transition
+//! has two phases ([`TransitionPhase`](crate::topology::TransitionPhase)). Starting a phase and completing
+//! the transition each take a new plan, which a majority of the owners decides ([`crate::paxos`]).
 //!
-//! 1. **Streaming**: the new owners stream their future data, using ordinary anti-entropy. Requests still go
-//!    to the old owners only.
+//! 1. **Streaming**: the new owners copy the data of the slots that they will own, using ordinary
+//!    anti-entropy. Requests still go to the old owners only.
 //! 2. **Bridge**: each request needs a joint quorum of the old and the new owners. Meanwhile each old owner
 //!    sets a *fence*, after which it rejects requests routed by an earlier plan, so a coordinator that still
-//!    uses one cannot reach a majority. The new owners then run anti-entropy again with enough fenced old
-//!    owners, after which they hold every acknowledged write.
+//!    uses an earlier plan cannot reach a majority. The new owners then run anti-entropy again with enough
+//!    fenced old owners, after which they hold every acknowledged write.
 //!
 //! The new ring then takes effect. Until that point the transition can be rolled back. The protocol is
-//! model-checked exhaustively in `cluster/tests/transition`. This module determines which step to propose,
-//! and when.
+//! model-checked exhaustively in `cluster/tests/transition`. This module determines which plan to propose
+//! next, and when.
 //!
-//! Every member drives this state machine once a second. It gossips its own [`TransitionProgress`], and
-//! proposes the next step once all involved nodes have finished the current one. The owner with the lowest ID
-//! proposes immediately, and the others after increasing delays.
+//! Every member runs this module's state machine, [`Transition`], once a second, and gossips its own
+//! [`TransitionProgress`]. Once all involved nodes have finished the current phase, the owners propose the
+//! next plan. The owner with the lowest ID proposes immediately, and the other owners propose after
+//! increasing delays.
 
 mod next;
 mod streaming;
@@ -37,20 +39,20 @@ use crate::topology::{Layout, Plan, Topology};
 
 pub use next::Obstacle;
 
-/// Default streaming rate during a transition, in records per second that a node sends and receives.
+/// Default limit on the number of records per second that a node sends and receives while streaming.
 pub const STREAMING_RATE_DEFAULT: u32 = 20_000;
 /// Default time for which an owner may be down before it is replaced.
 pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(3 * 3_600);
 /// How long the desired layout must be stable before a transition starts, so that nodes started together join
 /// together.
 const STABLE_PERIOD: Duration = Duration::from_secs(5);
-/// Additional delay before each successive owner proposes.
+/// The live owners propose a plan in the order of their IDs, each this much later than the one before.
 const PROPOSAL_STAGGER: Duration = Duration::from_secs(2);
-/// How many owners keep proposing while no majority seems to be up. If all of them did, the number of
-/// messages would be quadratic in the number of owners.
+/// How many owners keep proposing a plan while no majority of the owners seems to be up. If all live owners
+/// kept proposing, the number of messages would be quadratic in the number of owners.
 const MINORITY_PROPOSERS_MAX: usize = 3;
-/// How long to wait before forcing a fence while a peer still uses an earlier plan. Such a peer is frozen
-/// or partitioned.
+/// A node normally sets its fence only once no peer uses an earlier plan. After this long it sets the fence
+/// anyway, because a peer that still uses an earlier plan must be frozen or cut off by a partition.
 const FENCE_FORCED_AFTER: Duration = Duration::from_secs(30);
 /// A joining node that has been down for this long is left out of the desired layout.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -58,14 +60,16 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// A node's progress on the plan of one epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransitionProgress {
-    /// The epoch.
+    /// The epoch of the plan to which this progress refers.
     pub epoch: u64,
-    /// The node's HLC value when it set its fence, that is, began to reject requests routed by a plan older
-    /// than the current routing.
+    /// The node's HLC value when it set its fence, that is, when it began to reject requests from epochs
+    /// before [`Plan::routed_since`]. `None` if it has not done so yet.
     pub fence: Option<Hlc>,
-    /// Completed units of work. A slot counts once for each old owner with which it needs anti-entropy.
+    /// The units of work that the node has completed. One unit is the anti-entropy of one slot with one of
+    /// the slot's old owners.
     pub units_done: u32,
-    /// Total units of work. For a departing node this includes the hints that it has yet to hand off.
+    /// The units of work that the node must complete in total. For a departing node, each hint that it has
+    /// yet to hand off counts as one more unit.
     pub units_total: u32,
     /// Seconds since the node learned of the plan.
     pub seconds: u32,
@@ -113,7 +117,7 @@ pub struct MemberView {
 pub struct TransitionContext<'a> {
     /// The current monotonic time.
     pub now: MonoMicros,
-    /// This node's hybrid clock.
+    /// The current value of this node's HLC.
     pub clock: Hlc,
     /// This node.
     pub node: NodeId,
@@ -121,7 +125,8 @@ pub struct TransitionContext<'a> {
     pub topology: &'a Topology,
     /// The joint ring of the topology's plan: current and future owners.
     pub joint_ring: &'a Ring,
-    /// This node's record of completed anti-entropy sessions.
+    /// For each slot and peer, the start time of the last anti-entropy session that this node has completed
+    /// with the peer.
     pub verified: &'a VerifiedTimes,
     /// Number of keys for which this node holds hints.
     pub hints: u64,
@@ -136,8 +141,9 @@ pub struct TransitionContext<'a> {
 /// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransitionEffect {
-    /// Make every coordinator reject requests from epochs before `epoch`, then call
-    /// [`Transition::on_fenced`]. Unless forced, do so only once no peer can still send such requests.
+    /// Make the coordinators of all of this node's workers reject requests from epochs before `epoch`, then
+    /// call [`Transition::on_fenced`]. Unless `is_forced` is set, first wait until no peer can still send
+    /// such requests.
     Fence {
         /// The lowest epoch that remains accepted.
         epoch: u64,
@@ -158,15 +164,15 @@ pub struct Transition {
     epoch: u64,
     learned_at: MonoMicros,
     learned_at_hlc: Hlc,
-    /// Anti-entropy bytes received up to that moment.
+    /// The anti-entropy bytes that this node had received when it learned of the current epoch.
     bytes_received: u64,
     /// The epoch and timestamp of the last fence.
     fence: Option<(u64, Hlc)>,
     /// The desired layout, and since when it has been unchanged.
     desired_layout: Option<(Layout, MonoMicros)>,
-    /// Since when each down member has been down.
+    /// For each member that is down, the time at which this node first saw it down.
     down_since: BTreeMap<NodeId, MonoMicros>,
-    /// The plan that is ready to be proposed, and since when.
+    /// The plan that is ready to be proposed, and the time at which it became ready.
     ready_plan: Option<(Plan, MonoMicros)>,
     progress: TransitionProgress,
     obstacle: Option<Obstacle>,
@@ -202,8 +208,8 @@ impl Transition {
         self.obstacle.as_ref()
     }
 
-    /// Reports that all coordinators reject requests from epochs before `epoch`, and that all requests they
-    /// had accepted are stored. `clock` is the HLC value after that.
+    /// Reports that this node now rejects requests from epochs before `epoch`, and has stored all the writes
+    /// that it accepted earlier. `clock` is a value of the HLC that was read after both became true.
     pub fn on_fenced(&mut self, epoch: u64, clock: Hlc) {
         if self.fence.is_none_or(|(previous, _)| previous < epoch) {
             self.fence = Some((epoch, clock));
@@ -277,7 +283,7 @@ impl Transition {
         (owners.contains_key(&context.node) && now >= propose_at).then_some(TransitionEffect::Propose(plan))
     }
 
-    /// The desired layout, excluding nodes that have been down for too long.
+    /// The desired layout, excluding every joining node or owner that has been down for too long.
     fn desired_layout(&mut self, context: &TransitionContext<'_>) -> Layout {
         let mut desired = context.topology.desired_layout();
         let layout = &context.topology.plan.layout;

@@ -1,4 +1,4 @@
-//! Computes the next plan of a ring transition.
+//! Computes the next [`Plan`]: the one that starts, advances, completes or rolls back a ring transition.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,9 +7,10 @@ use super::{MemberView, TransitionContext, TransitionProgress, streaming};
 use crate::node::NodeId;
 use crate::topology::{Directive, Layout, OwnerShare, Plan, RingTransition, TransitionPhase};
 
-/// An outage requires at least this many owners to be down at once.
+/// Owners that are down are not replaced during a *mass outage*. The cluster has a mass outage if at least
+/// this many owners are down at once, and they also exceed the fraction given by [`MASS_OUTAGE_DIVISOR`].
 const OUTAGE_OWNERS_MIN: usize = 3;
-/// An outage also requires more than `1 / OUTAGE_DIVISOR` of the owners to be down.
+/// In a mass outage, the owners that are down are more than `1 / MASS_OUTAGE_DIVISOR` of all owners.
 const OUTAGE_DIVISOR: usize = 20;
 
 /// The reason that a ring transition is waiting or cannot start.
@@ -27,7 +28,7 @@ pub enum Obstacle {
         /// The desired replication factor.
         replication_factor: u8,
     },
-    /// A slot would have more old and new owners together than a request can address.
+    /// The old and the new owners of some slot would together exceed the maximum length of a preference list.
     #[error("too many changes at once: change one node at a time, or the replication factor by one")]
     TooManyChanges,
     /// These joining nodes are down.
@@ -58,8 +59,9 @@ pub(super) fn next_plan(
     }
     let Some(transition) = &plan.transition else { return start_transition(context, desired) };
     if must_roll_back(context, transition, desired) {
-        // Roll back. Requests that still use the joint quorum are harmless while others use only the old
-        // owners.
+        // Roll back. This needs no fence: a coordinator that has not learned of the rollback still uses a
+        // joint quorum, which includes a quorum of the old owners and so overlaps the quorums of all other
+        // coordinators.
         return Ok(Some(Plan { epoch: plan.epoch + 1, transition: None, ..plan.clone() }));
     }
     let is_done = |id: &NodeId| {
@@ -67,7 +69,8 @@ pub(super) fn next_plan(
         let member = if *id == context.node { Some(&own_view) } else { context.others.get(id) };
         member.is_some_and(|member| member.progress.epoch == plan.epoch && member.progress.is_complete())
     };
-    // Nodes with nothing to stream or hand off may be down.
+    // Wait only for the nodes that have data to stream or hand off. Any other node may be down without
+    // blocking the transition.
     let leaving = plan.layout.owners.keys().copied().filter(|&id| is_leaving(plan, id));
     let involved: BTreeSet<NodeId> =
         streaming::nodes_that_stream(context.joint_ring).into_iter().chain(leaving).collect();
@@ -101,8 +104,9 @@ pub(super) fn is_leaving(plan: &Plan, node: NodeId) -> bool {
     is_owner && plan.transition.as_ref().is_some_and(|transition| !has_no_handoff(transition))
 }
 
-/// The layout with its owners' current disk IDs, if any has changed. Deciding it restores the vote of an
-/// owner that lost its disk.
+/// The current layout, updated with the owners' present disk IDs, or `None` if no disk ID has changed. An
+/// owner that has lost its disk has a new disk ID, and cannot vote in Paxos until a plan with that ID is
+/// decided.
 fn update_disk_ids(context: &TransitionContext<'_>) -> Option<Layout> {
     let (plan, members) = (&context.topology.plan, &context.topology.members);
     let mut layout = plan.layout.clone();
@@ -112,7 +116,7 @@ fn update_disk_ids(context: &TransitionContext<'_>) -> Option<Layout> {
     (layout != plan.layout).then_some(layout)
 }
 
-/// The plan that starts a transition to `desired`, unless the ring already matches it.
+/// The plan that starts a transition to `desired`, or `None` if the ring already matches `desired`.
 fn start_transition(context: &TransitionContext<'_>, desired: &Layout) -> Result<Option<Plan>, Obstacle> {
     let plan = &context.topology.plan;
     let mut layout = desired.clone();
@@ -148,8 +152,8 @@ fn start_transition(context: &TransitionContext<'_>, desired: &Layout) -> Result
     Ok(Some(Plan { epoch: plan.epoch + 1, transition, ..plan.clone() }))
 }
 
-/// Gives each joining node the tokens of a departing node, if there is one. Only that node's ranges then
-/// move, and only once.
+/// Gives each joining node the tokens of a departing node, if there is one. Then only the departing node's
+/// slots move, and they move directly to the joining node.
 fn inherit_tokens(from: &Layout, to: &mut Layout) {
     let in_use: BTreeSet<NodeId> = from
         .owners
@@ -159,8 +163,9 @@ fn inherit_tokens(from: &Layout, to: &mut Layout) {
         .collect();
     let departing = from.owners.iter().filter(|(id, _)| !to.owners.contains_key(id));
     let mut free: Vec<NodeId> = departing.map(|(_, share)| share.token_source).rev().collect();
-    // If another node has inherited a joining node's own tokens, the joining node takes a set that is no
-    // longer in use.
+    // A joining node with no departing node to inherit from uses the tokens derived from its own ID. If it
+    // was an owner before, another node may have inherited those. It then takes the tokens derived from the
+    // ID of some owner that does not use its own tokens.
     let mut unused: Vec<NodeId> = from.owners.keys().copied().filter(|id| !in_use.contains(id)).collect();
     for (id, share) in to.owners.iter_mut().filter(|(id, _)| !from.owners.contains_key(id)) {
         let fallback_tokens = || if in_use.contains(id) { unused.pop().unwrap_or(*id) } else { *id };
@@ -170,8 +175,8 @@ fn inherit_tokens(from: &Layout, to: &mut Layout) {
 
 /// The owners that have been down for long enough to be replaced.
 ///
-/// Returns none during an outage, when many owners or most of a rack are down at once, since those nodes are
-/// likely to return. Also returns none if too few owners would remain.
+/// The result is empty during a mass outage, that is, when many owners or most nodes of a rack are down at
+/// once, since those nodes are likely to return. It is also empty if too few owners would remain.
 pub(super) fn owners_to_replace(context: &TransitionContext<'_>, desired: &Layout) -> BTreeSet<NodeId> {
     let owners = &context.topology.plan.layout.owners;
     let downtime =
@@ -195,7 +200,8 @@ pub(super) fn owners_to_replace(context: &TransitionContext<'_>, desired: &Layou
     if may_replace { overdue } else { BTreeSet::new() }
 }
 
-/// `from`, with the share of a single node changed to match `to`.
+/// A copy of `from` in which the share of a single node is changed to match `to`. `None` if all shares
+/// already match.
 fn change_one_node(from: &Layout, to: &Layout) -> Option<Layout> {
     let ids: BTreeSet<NodeId> = from.owners.keys().chain(to.owners.keys()).copied().collect();
     let changed = ids.into_iter().find(|id| from.owners.get(id) != to.owners.get(id))?;

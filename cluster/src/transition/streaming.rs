@@ -1,8 +1,10 @@
 //! The streaming that a node must complete before a ring transition can advance.
 //!
-//! When a slot moves, each new owner must run anti-entropy with enough old owners to intersect every majority
-//! of them. It must also do so with each departing owner, which may hold writes that it alone acknowledged.
-//! Remaining owners must do the same if the majority size shrinks.
+//! When a slot moves, each of its new owners must run anti-entropy with so many of its old owners that every
+//! majority of the old owners includes at least one of them. The new owner must also run anti-entropy with
+//! each departing owner, which may be the only holder of a write that it has acknowledged. If the transition
+//! reduces the number of replicas that form a majority, the owners that keep the slot must run the same
+//! sessions.
 
 use std::collections::BTreeSet;
 
@@ -14,10 +16,11 @@ use crate::node::NodeId;
 use crate::ring::{OwnerMasks, Ring, bit};
 use crate::topology::{Directive, Directives, RingTransition, TransitionPhase};
 
-/// Computes this node's streaming progress, and the slots that are still incomplete.
+/// Computes this node's streaming progress, and the slots that still need anti-entropy.
 ///
 /// In the streaming phase, an anti-entropy session counts if it started after this node learned of the
-/// transition (`learned_at`). In the bridge phase, it must have started after both nodes set their fences.
+/// transition (`learned_at`). In the bridge phase, it must have started after the peer in that session set
+/// its fence. `fence` is the time at which this node set its own.
 pub(super) fn streaming_progress(
     context: &TransitionContext<'_>,
     learned_at: Hlc,
@@ -85,7 +88,8 @@ fn fence_of(context: &TransitionContext<'_>, node: NodeId, own_fence: Option<Hlc
     reported.fence.filter(|_| reported.epoch == context.topology.plan.epoch)
 }
 
-/// Whether the node at `replica_index` must run anti-entropy for a slot with the owners `masks`.
+/// Whether the node at `replica_index` must run anti-entropy for a slot whose old and new owners are given by
+/// `masks`.
 fn must_stream(replica_index: usize, masks: OwnerMasks) -> bool {
     let OwnerMasks { old, new } = masks;
     let majority = |owners: u8| Consistency::Quorum.needed(owners.count_ones() as usize);
@@ -97,7 +101,8 @@ fn must_stream(replica_index: usize, masks: OwnerMasks) -> bool {
     new & bit(replica_index) != 0 && (is_new_owner || majority_shrinks || collects_departing_data)
 }
 
-/// The replicas with which a slot must have completed anti-entropy.
+/// The old owners with which a node must complete anti-entropy for a slot, expressed as a [`Quorum`] in which
+/// each completed session counts as an acknowledgment.
 fn sources(
     masks: OwnerMasks,
     replicas: &[NodeId],
@@ -106,7 +111,8 @@ fn sources(
 ) -> Quorum {
     let OwnerMasks { old, new } = masks;
     let owners = old.count_ones() as usize;
-    // Owners that an operator has declared dead cannot be sources, so the surviving owners have to suffice.
+    // Owners that an operator has declared dead cannot supply data, so never require more sessions than there
+    // are surviving owners.
     let is_dead = |node: &NodeId| matches!(directives.get(*node), Some(Directive::Leave { is_dead: true }));
     let dead = replicas.iter().take(owners).filter(|node| is_dead(node)).count();
     let needed = (owners - Consistency::Quorum.needed(owners) + 1).min((owners - dead).max(1));

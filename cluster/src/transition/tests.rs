@@ -61,7 +61,7 @@ impl Cluster {
         assert!(self.topology.set_directive(NodeId(id), Version { hlc: self.clock(), node: 1 }, directive));
     }
 
-    /// Makes exactly these nodes down from now on.
+    /// Marks the nodes `ids` as down from now on, and all other nodes as up.
     fn set_down(&mut self, ids: &[u64]) {
         (self.down, self.down_since) = (ids.iter().copied().map(NodeId).collect(), self.seconds);
     }
@@ -183,7 +183,7 @@ fn a_down_node_blocks_its_removal_unless_it_is_declared_dead() {
     cluster.set_down(&[2]);
     cluster.set_directive(2, Directive::Leave { is_dead: false });
     cluster.decide();
-    assert_eq!((0..60).find_map(|_| cluster.advance(true)), None, "it must first hand off its data");
+    assert_eq!((0..60).find_map(|_| cluster.advance(true)), None, "node 2 must hand off its data");
     cluster.set_directive(2, Directive::Own { rack: None, vnodes: 8 });
     assert_eq!(cluster.decide().transition, None, "the transition is rolled back");
     cluster.set_directive(2, Directive::Leave { is_dead: true });
@@ -223,7 +223,7 @@ fn a_joining_node_that_stays_down_is_left_out_after_a_timeout() {
     assert_eq!((plan.transition, cluster.owners()), (None, vec![1, 2, 3]));
     cluster.down.clear();
     (0..3).for_each(|_| drop(cluster.decide()));
-    assert_eq!(cluster.owners(), [1, 2, 3, 4], "it joins when it returns");
+    assert_eq!(cluster.owners(), [1, 2, 3, 4], "node 4 joins when it returns");
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn a_joining_node_inherits_the_tokens_of_a_departing_node() {
         (cluster.owners(), cluster.topology.plan.layout.owners[&NodeId(5)].token_source),
         (vec![1, 3, 4, 5], NodeId(2))
     );
-    // A returning node whose tokens were inherited gets an unused set.
+    // When node 2 returns, node 5 has its tokens, so node 2 gets the unused tokens derived from node 5's ID.
     cluster.set_directive(2, Directive::Own { rack: None, vnodes: 8 });
     (0..3).for_each(|_| drop(cluster.decide()));
     assert_eq!(cluster.topology.plan.layout.owners[&NodeId(2)].token_source, NodeId(5));

@@ -7,13 +7,15 @@ mod model;
 use model::{Bug, CommitModel};
 use stateright::{Checker, HasDiscoveries, Model};
 
-/// Three nodes that are replicas of every key.
+/// A model with three nodes, all of which are replicas of the transaction's only key. A *recovery* is a
+/// node's attempt to finish the transaction in place of the coordinator. At most `recoveries_max` recoveries
+/// start.
 fn three_nodes(recoveries_max: u8) -> CommitModel {
     CommitModel { nodes: 3, keys: vec![0b111], acceptors: vec![0, 1, 2], recoveries_max, bug: None }
 }
 
-/// Two keys with different replicas. The coordinator is not an acceptor, so ballot zero needs two remote
-/// votes.
+/// A model with four nodes, and two keys that have different replicas. The coordinator is not an acceptor, so
+/// its proposal (Paxos ballot zero) needs the votes of two other nodes.
 fn four_nodes(recoveries_max: u8) -> CommitModel {
     CommitModel { nodes: 4, keys: vec![0b0111, 0b1110], acceptors: vec![1, 2, 3], recoveries_max, bug: None }
 }

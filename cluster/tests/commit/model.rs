@@ -1,9 +1,11 @@
-//! One transaction as a state machine for `stateright`. Acceptors and proposers are the production types.
+//! A model of the commit of one transaction, as a state machine for the model checker `stateright`. The Paxos
+//! acceptors and proposers are the types that the server uses. A *recovery* is a node's attempt to finish the
+//! transaction in place of the coordinator, by running a higher ballot.
 //!
-//! The network is a set of requests, each delivered at most once, at any later time or never: that covers
-//! loss, reordering, pauses and partitions. A reply reaches its proposer at once or never. A delayed reply
-//! adds no behavior, because the proposer's next step is a separate action. Any node may crash at any time
-//! and any number of times.
+//! The network is a set of requests. Each is delivered at most once, at any later time or never, which covers
+//! loss, reordering, pauses and partitions. A reply reaches its proposer at once or never. Delayed replies
+//! need not be modeled: the proposer acts on a reply in a separate action, which can itself be delayed. Any
+//! node may crash at any time and any number of times.
 
 use std::collections::BTreeSet;
 
@@ -21,14 +23,16 @@ pub(crate) enum Bug {
     IntentInMemory,
     /// As in Gyre 1.0, a participant drops its intent after a timeout.
     IntentTimesOut,
-    /// The coordinator has no entry until it proposes, and so misses an abort.
+    /// The coordinator's node creates its [`Entry`] only when it proposes *commit*, and so does not notice
+    /// that a recovery has already aborted the transaction.
     CoordinatorRegistersLate,
-    /// A node without a record acknowledges a decision without persisting it.
+    /// A node without a transaction record acknowledges a decision without persisting it.
     DecisionNotPersisted,
-    /// The coordinator does not remember a decision that its node has acknowledged, and requests votes from
-    /// acceptors that prepare late.
+    /// The coordinator ignores a decision that a recovery has announced to its node. It also requests votes
+    /// from acceptors that prepared only after it had proposed.
     DecisionMissed,
-    /// Records are deleted when a majority of the nodes knows the decision.
+    /// Transaction records are deleted as soon as a majority of the nodes knows the decision, instead of all
+    /// nodes.
     RecordsDeletedEarly,
 }
 
@@ -39,11 +43,13 @@ pub(crate) struct CommitModel {
     /// The replicas of each key.
     pub(crate) keys: Vec<u8>,
     pub(crate) acceptors: Vec<usize>,
-    /// How many recoveries may start. The property "recoverable" runs one more in every state.
+    /// How many recoveries may start. In addition, the check of the property "recoverable" simulates a
+    /// recovery from every state.
     pub(crate) recoveries_max: u8,
     pub(crate) bug: Option<Bug>,
 }
 
+/// What a node knows about the transaction: whether it holds the intent, and its Paxos state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Entry {
     is_prepared: bool,
@@ -58,12 +64,14 @@ struct Node {
     recovery: Option<Recovery>,
 }
 
+/// The progress of a recovery. It first runs Paxos, and then announces the decision to all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Recovery {
     Proposing(Proposer),
     Announcing { acknowledged: u8 },
 }
 
+/// The progress of the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
     Preparing,
@@ -75,7 +83,9 @@ enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum NetworkMessage {
     Prepare,
+    /// Drop the intent, but keep any Paxos state.
     Cancel,
+    /// Delete the node's whole [`Entry`].
     Forget,
     FromCoordinator(PaxosRequest),
     FromRecovery(usize, PaxosRequest),
@@ -86,10 +96,12 @@ pub(crate) struct State {
     nodes: Vec<Node>,
     network: BTreeSet<(usize, NetworkMessage)>,
     phase: Phase,
-    /// The nodes that the coordinator knows to have prepared: now, and at the time it proposed.
+    /// The nodes that the coordinator knows to have prepared.
     prepared: u8,
+    /// The value of `prepared` at the time when the coordinator proposed *commit*.
     prepared_at_proposal: u8,
-    /// The outcome as known to the coordinator. After an abort it reruns the commands.
+    /// The outcome as known to the coordinator. After an abort, a real coordinator runs the transaction's
+    /// commands again, so no write of the aborted attempt may ever become visible.
     outcome: Option<Decision>,
     recoveries: u8,
 }
@@ -97,12 +109,18 @@ pub(crate) struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Deliver { to: usize, message: NetworkMessage, is_reply_lost: bool },
+    /// The coordinator gives up before it has proposed.
     Abort,
+    /// The coordinator proposes *commit*.
     Propose,
+    /// The coordinator takes its next step after it has proposed.
     Coordinate,
+    /// This node starts a recovery.
     Recover(usize),
+    /// The recovery on this node takes its next step.
     Advance(usize),
     Crash(usize),
+    /// This node drops its intent. Happens only with [`Bug::IntentTimesOut`].
     TimeOut(usize),
 }
 
@@ -149,8 +167,8 @@ impl CommitModel {
                 state.prepared |= if is_reply_lost || state.phase == Phase::Ended { 0 } else { bit(to) };
             }
             NetworkMessage::Prepare => {}
-            // Deletions reach the disk later, so a crash may undo them. Here `is_reply_lost` selects that
-            // case.
+            // A deletion reaches the disk only later, so a crash may undo it. These two messages have no
+            // reply, so `is_reply_lost` is reused to mean that the deletion does not reach the disk.
             NetworkMessage::Cancel | NetworkMessage::Forget => {
                 let remaining = node
                     .memory
@@ -257,7 +275,8 @@ impl CommitModel {
         }
     }
 
-    /// Sends `request` of the recovery at `from` to `nodes`. The node's own copy is handled at once.
+    /// Sends `request` to `nodes` on behalf of the recovery on node `from`. If `nodes` includes `from`, that
+    /// node handles the request at once.
     fn send(
         &self,
         state: &mut State,
@@ -280,7 +299,7 @@ impl CommitModel {
         self.send(state, from, self.nodes_in(u8::MAX), PaxosRequest::Decide(decision));
     }
 
-    /// The next step of the recovery at `from`.
+    /// Takes the next step of the recovery on node `from`. Returns `None` if no step is possible.
     fn advance(&self, state: &mut State, from: usize) -> Option<()> {
         let node = &mut state.nodes[from];
         match (node.recovery.as_mut()?, node.memory?.record.decision) {
@@ -309,8 +328,9 @@ impl CommitModel {
         state.outcome == Some(Decision::Commit) || state.nodes.iter().any(|node| node.has_applied)
     }
 
-    /// Once any part of the transaction is visible, a majority of each key's replicas has applied it or
-    /// blocks the key with an intent.
+    /// The property "atomic": once any write of the transaction is visible, the coordinator has not reported
+    /// an abort, and a majority of each key's replicas has either applied the transaction or blocks the key
+    /// with an intent.
     fn is_atomic(&self, state: &State) -> bool {
         let has_rows_or_intent = |node: &usize| {
             let Node { has_applied, memory, disk, .. } = state.nodes[*node];
@@ -323,8 +343,8 @@ impl CommitModel {
             || state.outcome != Some(Decision::Abort) && self.keys.iter().all(has_majority)
     }
 
-    /// Any node with an intent reaches a decision with any majority of the acceptors, and that decision
-    /// preserves atomicity.
+    /// The property "recoverable": while some node holds an intent, a recovery that reaches any majority of
+    /// the acceptors arrives at a decision, and that decision preserves atomicity.
     fn is_recoverable(&self, state: &State) -> bool {
         let count = self.acceptors.len();
         let majorities = (0..1_u8 << count).filter(|set| set.count_ones() as usize == count / 2 + 1);

@@ -1,6 +1,6 @@
-//! Tests of failure detection and dissemination in simulated gossip clusters of 10 and 50 nodes. A failure
-//! prints its seed; `GYRE_SEED=n` runs only that seed. For measurements of larger clusters, run `cargo run
-//! --release -p gyre-cluster --example gossip_figures`.
+//! Tests of failure detection and dissemination in simulated gossip clusters of 10 and 50 nodes. A failing
+//! test prints its random seed, and `GYRE_SEED=n` runs only that seed. For measurements of larger clusters,
+//! run `cargo run --release -p gyre-cluster --example gossip_figures`.
 
 #![expect(clippy::indexing_slicing, reason = "test code, where a panic is a test failure")]
 
@@ -12,7 +12,8 @@ use world::{Verdict, World};
 
 const SEEDS: u64 = 5;
 
-/// Runs `check` on clusters of 10 and 50 nodes which have run for `warmup_ms`, under several seeds.
+/// Runs `check` on clusters of 10 and 50 nodes, with several random seeds. Each cluster first runs for
+/// `warmup_ms` of simulated time.
 fn for_each_cluster(warmup_ms: u64, check: impl Fn(&mut World) + std::panic::RefUnwindSafe) {
     let chosen = std::env::var("GYRE_SEED").ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = chosen.map_or(0..SEEDS, |seed| seed..seed + 1);
@@ -39,6 +40,7 @@ fn pairs(world: &World) -> impl Iterator<Item = (usize, usize)> + use<> {
     (0..count).flat_map(move |a| (0..count).map(move |b| (a, b))).filter(|(a, b)| a != b)
 }
 
+/// Every occasion so far on which a node has marked a peer down.
 fn down_verdicts(world: &World) -> Vec<Verdict> {
     world.verdicts.iter().copied().filter(|verdict| !verdict.is_up).collect()
 }

@@ -17,11 +17,11 @@ use gyre_cluster::transition::TransitionProgress;
 /// Message delay: uniform between 0.5 and 10 ms.
 const DELAY_US: (u64, u64) = (500, 10_000);
 
-/// Largest cluster for which "up" verdicts are recorded. At the start, every node marks every other node up,
-/// which is too many verdicts for a larger cluster.
+/// The size of the largest cluster in which [`Verdict`]s that mark a peer up are recorded. At the start,
+/// every node marks every other node up, so in a larger cluster these verdicts would take too much memory.
 const UP_VERDICT_NODES_MAX: usize = 1_000;
 
-/// An observer marked a peer up or down.
+/// A record that the node `observer` marked the node `peer` up or down.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Verdict {
     pub(crate) at_us: u64,
@@ -76,7 +76,7 @@ struct Node {
     gossip: Gossip,
     topology: Rc<Topology>,
     is_alive: bool,
-    /// The number of starts, which is also the incarnation.
+    /// The node's incarnation number, which is the number of times that it has started.
     incarnation: u64,
     /// Until this time the node does not tick, and its messages queue up.
     paused_until_us: u64,
@@ -94,9 +94,10 @@ pub(crate) struct World {
     queue: BinaryHeap<Scheduled>,
     now_us: u64,
     sequence: u64,
-    /// Message loss rate, per thousand.
+    /// How many of every thousand messages are lost.
     pub(crate) loss_per_mille: u64,
-    /// All up and down verdicts; only down verdicts in a cluster of more than [`UP_VERDICT_NODES_MAX`] nodes.
+    /// All verdicts so far. In a cluster of more than [`UP_VERDICT_NODES_MAX`] nodes, only those that mark a
+    /// peer down are recorded.
     pub(crate) verdicts: Vec<Verdict>,
     pub(crate) longest_message_bytes: usize,
     changes: Vec<StateChange>,
@@ -104,7 +105,8 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Creates `count` nodes that start within one gossip interval and know only the topology document.
+    /// Creates `count` nodes that start within one gossip interval and initially know nothing about each
+    /// other except what the topology says.
     pub(crate) fn new(count: usize, seed: u64, settings: GossipSettings) -> World {
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut ids: Vec<NodeId> = (0..count).map(|_| NodeId::from_random(rng.u64(..))).collect();
@@ -128,7 +130,8 @@ impl World {
             effects: Vec::new(),
         };
         for node_index in 0..count {
-            // Give each node its own phase. In lockstep, all messages would be in flight at the same time.
+            // Start each node at a random offset within the gossip interval. If the nodes ran in lockstep,
+            // all messages would be in flight at the same time.
             let delay_us = world.rng.u64(..settings.interval_ms * 1_000);
             let node = world.new_node(node_index, 1, &topology, world.now_us + delay_us);
             world.nodes.push(node);
@@ -161,8 +164,8 @@ impl World {
         self.now_us = end_us;
     }
 
-    /// Runs for a random fraction of an interval, so that the next event is not aligned with any node's
-    /// rounds.
+    /// Runs for a random fraction of the gossip interval, so that whatever the test does next is not aligned
+    /// with any node's gossip rounds.
     pub(crate) fn run_for_random_offset(&mut self) {
         let ms = self.rng.u64(..self.settings.interval_ms);
         self.run_for(ms);
@@ -185,8 +188,8 @@ impl World {
         self.nodes[node].paused_until_us = self.now_us + ms * 1_000;
     }
 
-    /// Partitions the nodes for which `is_separated` is true from the rest. If it is false for all, the
-    /// partition heals.
+    /// Cuts off the nodes for which `is_separated` returns `true` from the other nodes. If it returns `false`
+    /// for every node, any existing partition heals.
     pub(crate) fn partition(&mut self, is_separated: impl Fn(usize) -> bool) {
         self.nodes
             .iter_mut()
@@ -194,7 +197,8 @@ impl World {
             .for_each(|(node_index, node)| node.side = u8::from(is_separated(node_index)));
     }
 
-    /// Changes the node's own gossip state. Returns the index of the change.
+    /// Changes the node's own gossip state. Returns an index that identifies the change in
+    /// [`World::propagation_delays_us`].
     pub(crate) fn change_state(&mut self, node: usize) -> usize {
         let now = MonoMicros(self.now_us);
         let weight = u32::try_from(self.changes.len()).unwrap_or(0) + 1_000;
@@ -213,8 +217,8 @@ impl World {
         self.changes.len() - 1
     }
 
-    /// The propagation delay of the change to each live node, in microseconds, sorted; `None` if any has not
-    /// received it.
+    /// The time that the change took to reach each live node, in microseconds and in ascending order. `None`
+    /// if some live node has not received the change.
     pub(crate) fn propagation_delays_us(&self, change: usize) -> Option<Vec<u64>> {
         let change = &self.changes[change];
         let received = change.received_at_us.iter().zip(&self.nodes).filter(|(_, node)| node.is_alive);
@@ -225,7 +229,7 @@ impl World {
         Some(delays_us)
     }
 
-    /// Installs a topology document on `node` only.
+    /// Replaces the topology of `node`. The other nodes must learn of it by gossip.
     pub(crate) fn install_topology(&mut self, node: usize, topology: Topology) {
         self.nodes[node].gossip.set_topology(MonoMicros(self.now_us), &topology);
         self.nodes[node].topology = Rc::new(topology);
@@ -306,7 +310,7 @@ impl World {
             }
             SimEvent::Topology { topology, .. } => {
                 let mut merged = (*node.topology).clone();
-                if merged.merge(&topology).expect("one cluster").any() {
+                if merged.merge(&topology).expect("all nodes are in one cluster").any() {
                     self.install_topology(node_index, merged);
                 }
             }
@@ -318,7 +322,7 @@ impl World {
     fn record_received_changes(&mut self, node_index: usize) {
         let gossip = &self.nodes[node_index].gossip;
         for change in self.changes.iter_mut().filter(|change| change.received_at_us[node_index].is_none()) {
-            let view = gossip.peer(change.node, MonoMicros(self.now_us)).expect("all are members");
+            let view = gossip.peer(change.node, MonoMicros(self.now_us)).expect("every node is a member");
             if (view.heartbeat.incarnation, view.version) >= (change.incarnation, change.version) {
                 change.received_at_us[node_index] = Some(self.now_us);
             }

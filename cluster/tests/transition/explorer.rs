@@ -5,7 +5,8 @@ use crate::state::{Event, Read, START};
 use std::collections::HashSet;
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// Maximum number of states to explore. The set then takes 1.1 GB, and would double soon after.
+/// Maximum number of states to explore. At this size the hash set of visited states takes 1.1 GB, and with a
+/// few more states it would double its capacity.
 const STATES_MAX: usize = 55_000_000;
 
 /// The result of exploring a model.
@@ -19,7 +20,8 @@ pub(crate) enum Outcome {
     Counterexample(Vec<Event>),
 }
 
-/// Follows every order of events until it ends or reaches a visited state.
+/// Explores every possible sequence of events. Each sequence is followed until no further event is possible,
+/// or until it reaches a state that was already visited.
 pub(crate) fn explore(model: &Model) -> Outcome {
     let mut seen: HashSet<u128, BuildHasherDefault<PackedHasher>> = HashSet::from_iter([START.packed()]);
     // The stack of states to expand, each with the event that led to it and the path length before that
@@ -46,13 +48,15 @@ pub(crate) fn explore(model: &Model) -> Outcome {
     Outcome::Safe { states: seen.len() }
 }
 
-/// A hasher for one packed state. Much faster than the standard hasher, which also resists collision attacks.
+/// A hasher for a state that is packed into a `u128`. It is much faster than the standard hasher, whose
+/// resistance to collision attacks is not needed here.
 #[derive(Default)]
 struct PackedHasher(u64);
 
 impl Hasher for PackedHasher {
     fn write_u128(&mut self, packed: u128) {
-        // The set uses the lowest bits first; the fold and the multiplication mix every field into them.
+        // The hash set picks a bucket by the lowest bits of the hash. The XOR with the shifted value and the
+        // multiplication make those bits depend on every field of the state.
         let product = (packed ^ packed >> 67).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
         self.0 = (product >> 64) as u64;
     }

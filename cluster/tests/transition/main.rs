@@ -2,15 +2,17 @@
 //! acknowledged or returned by an earlier read.
 //!
 //! **Modeled**: one key, one transition from its old owners to its new owners, and one write and two reads at
-//! QUORUM. The write may stop at any point. The first read may return it before it is acknowledged. The
-//! second read starts after the write was acknowledged or returned, and must find it. Each coordinator may be
-//! partitioned or frozen, and so may act on any step decided so far. In any order, old owners are fenced,
-//! owners run anti-entropy, former owners delete the key, and the transition may be canceled. Quorums are
-//! evaluated by the server's own `Quorum`.
+//! QUORUM. The write may stop at any point. The first read may return the written value before the write is
+//! acknowledged. The second read starts after the write was acknowledged or the first read returned its
+//! value, and must find that value. A transition advances in *steps* (`Step` in `state.rs`). Each coordinator
+//! may be partitioned or frozen, and so may believe that any earlier step is still the current one. The
+//! following events can happen in any order: old owners are fenced, owners run anti-entropy, former owners
+//! delete the key, and the transition is canceled. Quorums are evaluated by the server's own `Quorum`.
 //!
-//! **Not modeled**: how steps are decided (here, one at a time), fallbacks and hints, ONE and ALL,
-//! read-modify-writes, a second transition, and the fencing protocol. A fence is a single event, after which
-//! a node sends no reply that counts for a step before Bridge.
+//! **Not modeled**: how Paxos decides the steps (in the model, each decision is a single event), fallbacks
+//! and hints, ONE and ALL, read-modify-writes, a second transition, and the fencing protocol. A fence is a
+//! single event, after which the node no longer replies to coordinators that have not learned of the step
+//! `Bridge`.
 //!
 //! **Result**: for the transitions below, the rules (`rules.rs`) are safe in every reachable state. To show
 //! that the model can detect faults, each rule is removed in turn, and each time the search finds a read that
@@ -27,7 +29,7 @@ use rules::Model;
 use state::PlantedBug;
 
 /// Checks all states of a transition from the owners `old` to the owners `new`, in which the owners
-/// `dead_owners` have been declared dead.
+/// `dead_owners` have been declared dead. Each letter in these strings names one node.
 ///
 /// Also asserts the number of states, since a rule that accidentally disabled some event would make the check
 /// vacuous.
@@ -82,7 +84,7 @@ fn without_any_one_of_the_rules_a_read_misses_the_write() {
         (PlantedBug::OneSourceFewer, "ABC", "ABD"),
         (PlantedBug::NewOwnersSkipRepair, "ABC", "ABD"),
         (PlantedBug::RespondsAfterDeletion, "ABC", "ABD"),
-        // The only one of these transitions in which the majority shrinks.
+        // This bug matters only if a majority of the new owners is smaller than a majority of the old owners.
         (PlantedBug::RemainingOwnersSkipRepair, "ABC", "A"),
     ] {
         let outcome = explore(&Model::new(old, new, "", Some(bug)));

@@ -1,4 +1,4 @@
-//! The transition relation of the model: the events that are enabled in each state.
+//! The rules of the model: which events can happen in each state, and which state each event leads to.
 
 use crate::state::{Event, NodeSet, PlantedBug, Read, State, Step, Write};
 use gyre_cluster::level::{Consistency, Quorum};
@@ -13,7 +13,7 @@ pub(crate) struct Model {
     bug: Option<PlantedBug>,
     old_quorum: Quorum,
     new_quorum: Quorum,
-    /// The old owners with which an owner must have completed anti-entropy.
+    /// The old owners with which a new owner must complete anti-entropy before the transition can complete.
     sources: Quorum,
 }
 
@@ -21,7 +21,7 @@ impl Model {
     pub(crate) fn new(old: &str, new: &str, dead_owners: &str, bug: Option<PlantedBug>) -> Model {
         let [old, new, dead_owners] = [old, new, dead_owners].map(NodeSet::from_letters);
         let majority = |owners: NodeSet| Consistency::Quorum.needed(owners.count());
-        // Any set of this many owners intersects every majority.
+        // Any set of this many old owners intersects every majority of the old owners.
         let sources_needed = old.count() - majority(old) + 1;
         let leaving = old.without(new | dead_owners);
         let sources = if bug == Some(PlantedBug::OneSourceFewer) {
@@ -37,7 +37,7 @@ impl Model {
         self.bug == Some(bug)
     }
 
-    /// Appends every enabled event, with its successor state, to `next`.
+    /// Appends every event that can happen in `state`, with its successor state, to `next`.
     pub(crate) fn events(&self, state: &State, next: &mut Vec<(Event, State)>) {
         self.decide(state, next);
         self.anti_entropy(state, next);
@@ -56,8 +56,9 @@ impl Model {
         next.extend(steps.iter().map(|step| (Event::Decide(*step), State { step: *step, ..*state })));
     }
 
-    /// Whether every new owner has completed anti-entropy with enough old owners, counting itself. Owners
-    /// that stay must do so only if the majority shrinks.
+    /// Whether every new owner has completed anti-entropy with enough old owners, counting itself. An owner
+    /// that is both old and new must do so only if a majority of the new owners is smaller than a majority of
+    /// the old owners.
     fn is_streaming_complete(&self, state: &State) -> bool {
         let shrinks = self.new_quorum.needed() < self.old_quorum.needed();
         self.new.iter().all(|node| {
@@ -71,8 +72,9 @@ impl Model {
         })
     }
 
-    /// Fences, and anti-entropy with fenced nodes. Only the new owner receives rows, since extra copies could
-    /// only mask faults.
+    /// Appends the events in which an old owner sets its fence, or a new owner runs anti-entropy with a
+    /// fenced old owner. Unlike in real anti-entropy, only the new owner receives the row, since additional
+    /// copies could only hide a bug in the protocol.
     fn anti_entropy(&self, state: &State, next: &mut Vec<(Event, State)>) {
         if state.step != Step::Bridge {
             return;
@@ -96,8 +98,9 @@ impl Model {
 
     /// Nodes that do not own the key after the transition delete it.
     fn delete_key(&self, state: &State, next: &mut Vec<(Event, State)>) {
-        // No request relies on new owners before `Closed`, so after a cancellation they can delete the key
-        // without rejecting later requests.
+        // Until the step `Completed`, every request needs a quorum of the old owners, and that alone ensures
+        // that reads find the write. After a cancellation, the new owners can therefore delete the key and
+        // still reply to later requests.
         let (former_owners, rejects_requests) = match state.step {
             Step::Streaming | Step::Bridge => return,
             Step::Closed => (self.old.without(self.new), true),
@@ -112,8 +115,8 @@ impl Model {
         }
     }
 
-    /// The steps that a coordinator may believe to be current: any step so far. A canceled transition was
-    /// never closed.
+    /// The steps that a coordinator may believe to be current: any step so far. If the transition was
+    /// canceled, that excludes `Completed`, which was never decided.
     fn possible_views(state: &State) -> impl Iterator<Item = Step> {
         let latest = state.step;
         [Step::Streaming, Step::Bridge, Step::Closed, Step::Canceled]
@@ -151,7 +154,7 @@ impl Model {
         };
         let targets = match view {
             // In the streaming phase, writes are not sent to the new owners, but streaming may copy the row
-            // to them at any time.
+            // to them at any time. The model covers that by including the new owners among the targets.
             Step::Streaming | Step::Bridge => self.old | self.new,
             Step::Closed => self.new,
             Step::Canceled => self.old,
@@ -195,8 +198,8 @@ impl Model {
             let read = if state.write == Write::Known { Read::Missed } else { Read::Ended };
             next.push((Event::ReturnNothing, State { read, ..*state }));
         } else {
-            // Read repair: the read returns the row only once a quorum holds it, so that later reads cannot
-            // go back in time.
+            // Read repair: the read returns the row only once a quorum holds it, so that a later read cannot
+            // miss a row that this read has returned.
             let lacking = responded.without(holding | repaired);
             for node in lacking.iter().filter(|node| self.responds(state, *node, view)) {
                 let read = Read::Running { view, responded, holding, repaired: repaired | node };

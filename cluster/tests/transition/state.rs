@@ -3,7 +3,8 @@
 use std::fmt;
 use std::ops::BitOr;
 
-/// A set of nodes, as the bit mask that `Quorum` takes. A single node is a set of one.
+/// A set of nodes, as the bit mask that `Quorum` takes. A single node is represented as a set with one
+/// element.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct NodeSet(pub(crate) u8);
 
@@ -51,7 +52,7 @@ impl fmt::Debug for NodeSet {
 
 pub(crate) const NODES_MAX: usize = 5;
 
-/// The last decided step of the transition, ordered by epoch.
+/// A step of the transition. The variants are declared in the order in which they can be decided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Step {
     /// The old owners serve requests, as if there were no transition, while data streams to the new owners.
@@ -60,24 +61,28 @@ pub(crate) enum Step {
     Bridge,
     /// The new owners serve requests.
     Closed,
-    /// The old owners serve requests, as before. This step and `Closed` are final.
+    /// The old owners serve requests, as before. No step follows this one or `Completed`.
     Canceled,
 }
 
-/// The single write. A coordinator that times out needs no state of its own: it just takes no further action.
+/// The state of the model's only write. A timeout needs no variant: the write then stays `Running`, and its
+/// coordinator takes no further action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Write {
     Unsent,
-    /// `view` is the latest step its coordinator knows.
+    /// `view` is the latest step that the write's coordinator knows of, and `acked` is the set of nodes that
+    /// have acknowledged the write.
     Running {
         view: Step,
         acked: NodeSet,
     },
-    /// Acknowledged, or returned by a read. Every later read must find the write.
+    /// The write was acknowledged to the client, or a read has returned its value. Every later read must find
+    /// the write.
     Known,
 }
 
-/// The current read: the first until the write is `Known`, the second afterward.
+/// The state of the current read. The model has two reads: the first runs until the write is `Visible`, and
+/// the second starts after that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Read {
     Unsent,
@@ -90,7 +95,7 @@ pub(crate) enum Read {
         repaired: NodeSet,
     },
     Ended,
-    /// The second read ended without the row, which violates the invariant.
+    /// The second read ended without the row, which is the violation that the model checker searches for.
     Missed,
 }
 
@@ -103,7 +108,7 @@ pub(crate) struct State {
     pub(crate) fenced: NodeSet,
     /// Old owners that have deleted the key after losing ownership of it.
     pub(crate) deleted: NodeSet,
-    /// For each node, the owners with which it has completed anti-entropy since they were fenced.
+    /// For each node, the old owners with which it has completed anti-entropy after those owners were fenced.
     pub(crate) synced_with: [NodeSet; NODES_MAX],
     pub(crate) write: Write,
     pub(crate) read: Read,
@@ -120,7 +125,8 @@ pub(crate) const START: State = State {
 };
 
 impl State {
-    /// Packs the state injectively into 16 bytes, since millions are kept.
+    /// Packs the state into 16 bytes, because the search keeps millions of states in memory. Different states
+    /// give different results.
     pub(crate) fn packed(&self) -> u128 {
         let [a, b, c, d, e] = self.synced_with.map(|nodes| nodes.0);
         let [write, acked] = match self.write {
@@ -168,18 +174,23 @@ pub(crate) enum Event {
 pub(crate) enum PlantedBug {
     /// Owners run anti-entropy before the old owners are fenced.
     NoFences,
-    /// In Bridge, a read is sent to all owners but counts only the old ones.
+    /// In the step `Bridge`, a read is sent to all owners, but needs only a quorum of the old owners.
     BridgeReadsCountOld,
-    /// In Bridge, a write is sent to all owners but counts only the old ones.
+    /// In the step `Bridge`, a write is sent to all owners, but needs only a quorum of the old owners.
     BridgeWritesCountOld,
-    /// The common approach: write to both sets, read from the old owners, run anti-entropy once, then switch.
+    /// In the step `Bridge`, a read is sent only to the old owners. This is a common way to migrate data:
+    /// write to the old and the new owners, read from the old owners, run anti-entropy once, and then switch
+    /// to the new owners.
     BridgeReadsQueryOld,
-    /// Anti-entropy needs one old owner fewer, and need not include all that leave.
+    /// A new owner runs anti-entropy with one old owner fewer than the protocol requires, and may skip old
+    /// owners that are leaving.
     OneSourceFewer,
     /// New owners skip anti-entropy.
     NewOwnersSkipRepair,
-    /// Owners that stay skip anti-entropy even though the majority shrinks.
+    /// Owners that keep the key skip anti-entropy, even though a majority of the new owners is smaller than a
+    /// majority of the old owners.
     RemainingOwnersSkipRepair,
-    /// Owners that have deleted the key keep replying to coordinators with an outdated step.
+    /// Owners that have deleted the key keep replying to coordinators that have not learned that the
+    /// transition is complete.
     RespondsAfterDeletion,
 }

@@ -68,7 +68,7 @@ fn lpop(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     pop(key, args, End::Left, "ERR wrong number of arguments for 'lpop' command")
 }
 
-/// `RPOP key [count]`: returns the removed elements, last first.
+/// `RPOP key [count]`: returns the removed elements, starting with the last element of the list.
 fn rpop(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     pop(key, args, End::Right, "ERR wrong number of arguments for 'rpop' command")
 }
@@ -161,8 +161,8 @@ fn linsert(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
     Ok(CollectionReply::count(key.len(KIND)))
 }
 
-/// `LREM key count element`: removes the first `count` matches, the last ones if `count` is negative, or all
-/// if it is 0. Returns the number removed.
+/// `LREM key count element`: removes the first `count` occurrences of `element`. A negative `count` removes
+/// occurrences from the tail instead, and 0 removes all of them. Returns the number of elements removed.
 fn lrem(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let &[count, element] = args else { return Err(CollectionError::SYNTAX) };
     let count = integer(count)?;
@@ -206,7 +206,8 @@ fn lpos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     })
 }
 
-/// Parses the `RANK` of `LPOS`: the first match to return, counted from 1 at the head or from -1 at the tail.
+/// Parses the `RANK` option of `LPOS`, which selects the first match to return: 1 is the match nearest to the
+/// head of the list, and -1 is the match nearest to the tail.
 fn match_rank(arg: &[u8]) -> Result<i64, CollectionError> {
     match negatable(arg)? {
         0 => Err(CollectionError::text(
@@ -217,7 +218,8 @@ fn match_rank(arg: &[u8]) -> Result<i64, CollectionError> {
     }
 }
 
-/// The indexes from `start` to `stop`, inclusive.
+/// Parses the arguments `start stop`, and returns the list indexes that they select. Both bounds are
+/// inclusive.
 fn range(key: &KeyWriteSet, args: &[&[u8]]) -> Result<Range<usize>, CollectionError> {
     let &[start, stop] = args else { return Err(CollectionError::SYNTAX) };
     let (start, stop) = (integer(start)?, integer(stop)?);
@@ -225,7 +227,7 @@ fn range(key: &KeyWriteSet, args: &[&[u8]]) -> Result<Range<usize>, CollectionEr
     Ok(args::ranks(start, stop, key.len(KIND)))
 }
 
-/// All elements with their indexes, starting at `end`.
+/// Iterates over all elements with their indexes, from the given `end` of the list to the opposite one.
 fn enumerate_from(key: &KeyWriteSet, end: End) -> Box<dyn Iterator<Item = (usize, &Element)> + '_> {
     match end {
         End::Left => Box::new(key.iter(KIND, 0).enumerate()),

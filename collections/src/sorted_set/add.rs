@@ -16,8 +16,8 @@ pub(crate) struct Options {
     pub(crate) incr: bool,
 }
 
-/// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member …`: returns the number of members added; with `CH`,
-/// added or updated; with `INCR`, the new score.
+/// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member …`: returns the number of members added. With `CH`,
+/// the number also includes updated members. With `INCR`, the reply is the new score instead.
 pub(super) fn zadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     parse_and_add(key, args, Options::default())
 }
@@ -65,7 +65,7 @@ fn parse_and_add(
     add(key, &members?, options)
 }
 
-/// Adds members with their scores.
+/// Adds `members` or updates their scores, as far as `options` allow. Returns the reply of `ZADD`.
 pub(crate) fn add(
     key: &mut KeyWriteSet,
     members: &[(f64, &[u8])],

@@ -107,7 +107,7 @@ fn zrangestore(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, C
     Ok(store_as_sorted_set(found.into_iter().map(scored)))
 }
 
-/// Stores a sorted set of these members.
+/// A result that stores `members` as a sorted set at the destination key, and replies with their number.
 pub(crate) fn store_as_sorted_set<'a>(members: impl Iterator<Item = Scored<'a>>) -> MultiKeyResult {
     MultiKeyResult::store_and_count(
         KIND,
@@ -160,7 +160,8 @@ fn combine<'a>(
         .zip(weights)
         .map(|(source, weight)| WeightedSource { source: *source, weight })
         .collect();
-    // The order of the sources determines how sums are rounded.
+    // Sort the sources from smallest to largest, as Redis does. The order in which scores are added affects
+    // the floating-point rounding of their sum.
     weighted.sort_by_key(|weighted| weighted.source.len());
     let found = match operation {
         Union => union(&weighted, aggregate),
@@ -177,7 +178,7 @@ fn sum(one: f64, other: f64) -> f64 {
     or_zero(one + other)
 }
 
-/// Maps NaN to 0, as Redis does when infinities cancel.
+/// Maps NaN to 0, as Redis does for results such as `inf + -inf` and `0 * inf`.
 fn or_zero(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }

@@ -18,7 +18,8 @@ pub(super) enum By {
     Lex,
 }
 
-/// The range options that a command implies. Fields that are `None` are set by its arguments.
+/// The range options that a command's name implies: `ZREVRANGEBYSCORE`, for example, implies `BYSCORE` and
+/// `REV`. If a field is `None`, the command's arguments determine that option.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RangeForm {
     by: Option<By>,
@@ -44,9 +45,9 @@ impl RangeForm {
 /// A range boundary, which lies between two members.
 #[derive(Clone, Copy, Debug)]
 enum Boundary<'a> {
-    /// Before members with this score, or after them if the flag is set.
+    /// Before members with this score, or after them if the `bool` is true.
     Score(f64, bool),
-    /// Before the member with this name, or after it if the flag is set.
+    /// Before the member with this name, or after it if the `bool` is true.
     Lex(&'a [u8], bool),
     First,
     Last,
@@ -158,8 +159,8 @@ pub(super) fn select<'a>(
     key.check_kind(KIND)?;
 
     let Range { start, end } = bounds.ranks(key, is_reversed);
-    // A negative offset skips everything, and a negative count takes everything. Ranges by rank ignore the
-    // offset.
+    // With `LIMIT`, a negative offset selects no members, and a negative count selects all members after the
+    // offset. Ranges by rank ignore the offset.
     let offset = if by == By::Rank { 0 } else { offset };
     let skipped = usize::try_from(offset).unwrap_or(usize::MAX).min(end - start);
     let taken = usize::try_from(count).unwrap_or(usize::MAX).min(end - start - skipped);
@@ -171,7 +172,7 @@ pub(super) fn select<'a>(
     Ok((members, with_scores))
 }
 
-/// `ZRANGE` and its older forms.
+/// `ZRANGE`, and the older commands that it replaces, such as `ZREVRANGE` and `ZRANGEBYSCORE`.
 pub(super) fn zrange(
     key: &KeyWriteSet,
     args: &[&[u8]],
@@ -203,6 +204,7 @@ pub(super) fn zlexcount(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collect
     Ok(CollectionReply::count(ranks(key, args, By::Lex)?.len()))
 }
 
+/// Parses the arguments `start stop`, and returns the ranks of the members in that range.
 fn ranks(key: &KeyWriteSet, args: &[&[u8]], by: By) -> Result<Range<usize>, CollectionError> {
     let &[start, stop] = args else { return Err(CollectionError::SYNTAX) };
     let bounds = Bounds::parse(by, start, stop)?;

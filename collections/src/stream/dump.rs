@@ -32,7 +32,8 @@ fn group_to_rdb(key: &KeyWriteSet, group: &Group) -> rdb::ConsumerGroup {
         consumers.iter().map(|consumer| consumer.name.clone()).zip(0..).collect();
     let pending = group.all_pending(key, Id::ZERO).map(|pending| {
         let consumer = *indexes.entry(pending.consumer).or_insert_with_key(|name| {
-            // The consumer was deleted on the other side of a partition, so recreate it.
+            // One side of a network partition deleted this consumer while the other side delivered an entry
+            // to it. In an RDB file, every pending entry needs a consumer, so recreate the consumer.
             consumers.push(Consumer { name: name.clone(), seen_ms: pending.delivered_ms, active_ms: None });
             consumers.len() - 1
         });

@@ -1,6 +1,9 @@
 //! Stream entries, stored as elements. An element's value holds the entry's fields and values, each prefixed
-//! with its length (varint). Its name is the rank (position in the preference list) of the primary that added
-//! it, or empty for rank 0. [`super::state::Group::cursors`] depends on that rank.
+//! with its length as a varint.
+//!
+//! The element's name is one byte: the *primary rank* of the node that added the entry, which is that node's
+//! position in the key's preference list. For rank 0, the name is empty. The rank is stored because a
+//! consumer group tracks its progress separately for each rank ([`super::state::Group::cursors`]).
 
 use gyre_storage::{Element, ElementId, ElementKind, varint};
 
@@ -15,7 +18,7 @@ pub(super) fn id_of(entry: &Element) -> Id {
     Id(entry.id.raw)
 }
 
-/// The rank of the primary that added the entry.
+/// The primary rank of the node that added the entry.
 pub(super) fn writer_rank(entry: &Element) -> u8 {
     entry.name().first().copied().unwrap_or(0)
 }
@@ -62,10 +65,12 @@ pub(super) fn count_through(key: &KeyWriteSet, id: Id) -> usize {
     id.next().map_or(key.len(ElementKind::StreamEntry), |next| count_before(key, next))
 }
 
+/// The ID of the stream's first entry.
 pub(super) fn first(key: &KeyWriteSet) -> Option<Id> {
     key.iter(ElementKind::StreamEntry, 0).next().map(id_of)
 }
 
+/// The ID of the stream's last entry.
 pub(super) fn last(key: &KeyWriteSet) -> Option<Id> {
     let last = key.len(ElementKind::StreamEntry).checked_sub(1)?;
     key.iter(ElementKind::StreamEntry, last).next().map(id_of)

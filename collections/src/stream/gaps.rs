@@ -1,10 +1,13 @@
 //! Gaps: the ID ranges in which a stream entry may appear late.
 //!
-//! An `XADD` with an unknown outcome may be stored on only one replica, and reach the others after later
-//! entries. Consumer groups track their progress per primary rank (the writer's position in the preference
-//! list). If the later entries were added under the same rank, the groups would therefore skip the late entry
-//! forever. A primary takes a new actor ID after such a command and on each restart. The first `XADD` of each
-//! actor records the range of IDs that it skips, and consumer groups search those ranges.
+//! If the outcome of an `XADD` is unknown, its entry may be stored on only one replica, and reach the other
+//! replicas after entries with higher IDs. A consumer group remembers the last ID that it has read for each
+//! *primary rank* (the position in the key's preference list of the node that added the entry). If the group
+//! has already read a higher ID of the same rank, it would skip the late entry forever.
+//!
+//! To prevent that, a primary switches to a new [actor ID](crate::actor) after such an `XADD`, and on each
+//! restart. The first `XADD` under a new actor ID records a gap: the range between the previous ID of its
+//! rank and the new entry's ID. Consumer groups search the gaps for entries that they have not delivered.
 
 use gyre_storage::{Element, ElementKind, varint};
 
@@ -13,28 +16,29 @@ use super::id::Id;
 use super::state::{Reader, gaps_element_id, put_id};
 use crate::KeyWriteSet;
 
-/// Number of most recent gaps kept per primary rank.
+/// Maximum number of gaps that are kept for each primary rank. The oldest gaps are dropped first.
 const GAPS_MAX: usize = 16;
-/// A late entry closely follows the last entry of its rank, so only this many entries of a gap are searched.
+/// Maximum number of entries that are examined in each gap, from its start. A late entry was added soon after
+/// the entry at which the gap starts, so the rest of the gap need not be searched.
 const SEARCHED_ENTRIES_MAX: usize = 16;
 
-/// The gaps of `rank`, with exclusive bounds. In the stored value they follow the actor that added the rank's
-/// last entry.
+/// The gaps of `rank`, each as a pair of exclusive bounds. The element that stores them begins with the ID of
+/// the actor that added the rank's last entry. This function skips that ID.
 fn gaps(key: &KeyWriteSet, rank: u8) -> Vec<(Id, Id)> {
     let mut reader = Reader(key.get_by_id(gaps_element_id(rank)).map_or(&[], Element::value));
     reader.number();
     std::iter::from_fn(|| (!reader.0.is_empty()).then(|| (reader.id(), reader.id()))).collect()
 }
 
-/// Records a gap if the actor has changed. Called before adding the entry `id`; `last` is the last ID of its
-/// rank.
+/// Records a gap, unless the current actor also added the previous entry of this primary rank. Call this
+/// before adding the entry `id`. `last` is the last ID that was added under this rank.
 pub(super) fn record_gap(key: &mut KeyWriteSet, last: Id, id: Id) {
     let (rank, element_id) = (key.primary_rank(), gaps_element_id(key.primary_rank()));
     if key.get_by_id(element_id).is_some_and(|element| Reader(element.value()).number() == key.actor()) {
         return;
     }
     let mut ranges = gaps(key, rank);
-    // An entry that is already present is not late.
+    // Entries of this rank that the stream already contains are not late, so the gap starts after them.
     let present = key
         .iter(ElementKind::StreamEntry, count_through(key, last))
         .filter(|entry| writer_rank(entry) == rank);
@@ -48,7 +52,8 @@ pub(super) fn record_gap(key: &mut KeyWriteSet, last: Id, id: Id) {
     key.put_by_id(element_id, b"", &value);
 }
 
-/// Removes the gaps of `rank`, because its IDs may be reused.
+/// Removes the gaps of `rank`. `XSETID` calls this because it can lower the stream's last ID. New entries
+/// could then get IDs within the old gaps, and be mistaken for late entries.
 pub(super) fn clear(key: &mut KeyWriteSet, rank: u8) {
     key.remove_by_id(gaps_element_id(rank));
 }

@@ -1,4 +1,4 @@
-//! `XGROUP` subcommands. The first argument is the key's name.
+//! `XGROUP` subcommands. In each handler, `args` begins with the key's name.
 
 use super::display_name;
 use super::id::Id;
@@ -65,8 +65,8 @@ pub(super) fn create(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         Head::update(key, key.primary_rank(), |_| {});
     }
     let mut group = Group::new(name);
-    // Remove leftovers of an earlier group with this name. The other side of a partition may have added
-    // pending entries to it while it was destroyed on this side.
+    // Remove anything that remains of an earlier group with this name. While one side of a network partition
+    // destroyed that group, the other side may have added pending entries to it.
     group.remove(key);
     group.set_start(key, start);
     group.entries_read = options.entries_read;

@@ -31,11 +31,12 @@ impl Id {
         self.0.checked_add(1).map(Id)
     }
 
-    /// Generates an ID greater than `last` on a primary of rank `rank` (its position in the preference list).
+    /// Generates an ID greater than `last`. `rank` is the *primary rank* of the node that adds the entry: its
+    /// position in the key's preference list.
     ///
-    /// Each primary rank owns four billion sequence numbers per millisecond, so two primaries on different
-    /// sides of a partition never generate the same ID. If `last` is beyond the rank's sequence numbers, the
-    /// ID moves to the next millisecond.
+    /// Each primary rank has its own range of 2^32 sequence numbers in each millisecond, so two primaries on
+    /// different sides of a partition never generate the same ID. If the rank's range has no sequence number
+    /// after that of `last`, the new ID uses the next millisecond.
     pub(super) fn generate(last: Id, now: UnixMillis, rank: u8) -> Option<Id> {
         let (ms, sequence) = last.parts();
         let first = first_sequence(rank);
@@ -49,7 +50,8 @@ impl Id {
         }
     }
 
-    /// Generates an ID greater than `last` with the time `ms`; `None` if there is none.
+    /// Generates an ID that has the time `ms` and is greater than `last`. Returns `None` if no such ID
+    /// exists.
     pub(super) fn generate_in_ms(last: Id, ms: u64, rank: u8) -> Option<Id> {
         let (last_ms, sequence) = last.parts();
         let first = first_sequence(rank);
@@ -64,7 +66,8 @@ impl Id {
         number(ms).zip(sequence).map(|(ms, sequence)| Id::new(ms, sequence)).ok_or(INVALID)
     }
 
-    /// Like [`Id::parse`], but also accepts `ms-*`, which gives only the time.
+    /// Like [`Id::parse`], but also accepts `ms-*`, which specifies the time and lets the server choose the
+    /// sequence number.
     pub(super) fn parse_requested(arg: &[u8]) -> Result<RequestedId, CollectionError> {
         match split(arg) {
             (ms, Some(b"*")) => number(ms).map(RequestedId::AutoSequence).ok_or(INVALID),
@@ -119,11 +122,12 @@ pub(super) enum RequestedId {
     Explicit(Id),
 }
 
-/// The first sequence number of a primary rank.
+/// The first sequence number in the range that belongs to the primary rank `rank`.
 fn first_sequence(rank: u8) -> u64 {
     u64::from(rank) << RANK_SHIFT
 }
 
+/// If `arg` is an exclusive bound, returns it without the leading `(`.
 fn exclusive(arg: &[u8]) -> Option<&[u8]> {
     arg.strip_prefix(b"(").filter(|rest| !rest.is_empty())
 }
@@ -135,7 +139,7 @@ fn split(arg: &[u8]) -> (&[u8], Option<&[u8]>) {
     }
 }
 
-/// Parses an unsigned integer by Redis's rules.
+/// Parses an unsigned decimal integer that has no sign and no leading zeros.
 fn number(arg: &[u8]) -> Option<u64> {
     let is_plain = arg == b"0" || !arg.starts_with(b"0") && arg.iter().all(u8::is_ascii_digit);
     std::str::from_utf8(arg).ok().filter(|_| is_plain)?.parse().ok()

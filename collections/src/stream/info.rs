@@ -1,4 +1,4 @@
-//! `XINFO` subcommands. The first argument is the key's name.
+//! `XINFO` subcommands. In each handler, `args` begins with the key's name.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +16,12 @@ use crate::{CollectionError, CollectionReply, KeyWriteSet};
 /// Default `COUNT` of `XINFO STREAM … FULL`.
 const FULL_COUNT_DEFAULT: usize = 10;
 
-/// The stream statistics behind `entries-read` and `lag`. As in Redis, those are known only if no entry in
-/// between was deleted.
+/// The statistics of a stream from which a consumer group's `entries-read` and `lag` are computed. As in
+/// Redis, these two values may be unknown if `XDEL` has deleted entries from the middle of the stream.
 pub(super) struct StreamStats {
     head: Head,
     length: u64,
+    /// The ID of the first entry, or `0-0` if the stream is empty.
     first: Id,
 }
 
@@ -50,7 +51,8 @@ impl StreamStats {
         }
     }
 
-    /// A group's `entries-read` after it reads `id`, given the previous value `entries_read`.
+    /// A group's `entries-read` after the group has read the entry `id`, given the previous value
+    /// `entries_read`.
     pub(super) fn entries_read_after(&self, entries_read: Option<u64>, id: Id) -> Option<u64> {
         match entries_read {
             Some(entries_read) if !self.has_deletions_from(id) => Some(entries_read.saturating_add(1)),

@@ -1,11 +1,14 @@
 //! Stream commands.
 //!
-//! An entry is an element whose element ID is the entry's ID. The stream's metadata is in [`state`]. Commands
-//! that may have to name their key in an error, and all consumer group commands, receive the key's name as
-//! their first argument.
+//! Each stream entry is stored as one element of the key, with the entry's ID as its element ID. [`state`]
+//! describes how the stream's metadata is stored.
 //!
-//! During a partition, two nodes may act as a stream's primary. Their writes are distinguished by *primary
-//! rank*: the writing node's position in the key's preference list ([`KeyWriteSet::primary_rank`]).
+//! A handler's `args` normally omit the key's name. For `XGROUP`, `XINFO`, `XREADGROUP`, `XPENDING`, `XCLAIM`
+//! and `XAUTOCLAIM`, however, `args` begins with the key's name, because some of their error messages include
+//! it.
+//!
+//! During a network partition, two nodes may act as a stream's primary. Their writes are distinguished by
+//! *primary rank*: the writing node's position in the key's preference list ([`KeyWriteSet::primary_rank`]).
 
 mod dump;
 mod entry;
@@ -87,7 +90,8 @@ fn xadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     if !check_stream(key)? && !may_create {
         return Ok(CollectionReply::Nil);
     }
-    // Do ordered reads before the first write: afterward, they would force a copy of the elements.
+    // Read the stream's last ID and entry count before the first write. Reading them iterates over the key's
+    // elements, and once a write set has changes, iterating requires a copy of those elements.
     let (Head { last_id: last, entries_added: added, .. }, rank) = (Head::aggregate(key), key.primary_rank());
     if last == Id::MAX {
         return Err(CollectionError::text(
@@ -253,7 +257,7 @@ fn xsetid(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
 
 const NO_SUCH_KEY: CollectionError = CollectionError::text("ERR no such key");
 
-/// Formats a name for an error message, truncated at the first zero byte.
+/// Formats a name for an error message. As in Redis, the name is truncated at its first zero byte.
 fn display_name(name: &[u8]) -> String {
     String::from_utf8_lossy(name.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
 }
@@ -268,8 +272,9 @@ pub fn length(elements: &Elements) -> usize {
     elements.len(ElementKind::StreamEntry)
 }
 
-/// Encodes a stream element as a name and a value for `gyre.replace`. The name is prefixed with the element
-/// ID.
+/// Encodes an element of a stream as a name and a value for `gyre.replace`, the internal command that
+/// overwrites a key with a collection. The returned name is the element's ID followed by the element's own
+/// name.
 pub fn pack_element(element: &Element) -> (Vec<u8>, Vec<u8>) {
     let mut name = Vec::new();
     element.id.put(&mut name);
@@ -277,7 +282,7 @@ pub fn pack_element(element: &Element) -> (Vec<u8>, Vec<u8>) {
     (name, element.value().to_vec())
 }
 
-/// Inserts an element that [`pack_element`] has encoded into `key`.
+/// Decodes the output of [`pack_element`], and inserts the element into `key`.
 pub(crate) fn unpack_element(key: &mut KeyWriteSet, name: &[u8], value: &[u8]) {
     let Some((element_id, name)) = name.split_at_checked(ELEMENT_ID_BYTES) else { return };
     let is_stream_element =

@@ -13,7 +13,7 @@ use crate::args::{integer, is};
 use crate::limits::{check_pending, check_repetitions, check_stream_name, pending_entries_max};
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
-/// `XAUTOCLAIM` examines up to this many pending entries for each one requested.
+/// `XAUTOCLAIM` examines up to this many pending entries for each entry that its `COUNT` requests.
 const ATTEMPTS_PER_ENTRY: usize = 10;
 
 /// `XACK key group id …`: returns the number of entries that were pending.
@@ -40,8 +40,7 @@ fn find(key: &KeyWriteSet, key_name: &[u8], group: &[u8]) -> Result<Group, Colle
     })
 }
 
-/// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`. The first argument is the key's
-/// name.
+/// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`. `args` begins with the key's name.
 pub(super) fn xpending(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let (key_name, group, range) = match args {
         [key_name, group, range @ ..] if matches!(range.len(), 0 | 3..=6) => (key_name, group, range),
@@ -107,7 +106,7 @@ pub(super) fn integer_reply(number: u64) -> CollectionReply {
     CollectionReply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
-/// Looks up or creates the requesting consumer, and updates its seen time.
+/// Looks up or creates the consumer `name`, and sets its `seen-time` (the time of its last request) to now.
 fn touch_consumer(key: &mut KeyWriteSet, group: &Group, name: &[u8]) -> Consumer {
     let existing = group.consumer(key, name);
     let mut consumer = existing.unwrap_or(Consumer { name: name.to_vec(), seen_ms: 0, active_ms: None });
@@ -116,14 +115,14 @@ fn touch_consumer(key: &mut KeyWriteSet, group: &Group, name: &[u8]) -> Consumer
     consumer
 }
 
-/// The options that `XCLAIM` applies to each entry.
+/// The options that `XCLAIM` or `XAUTOCLAIM` applies to each entry that it claims.
 struct Claim {
     min_idle_ms: u64,
     delivered_ms: u64,
     retry_count: Option<u64>,
     is_forced: bool,
     is_just_id: bool,
-    /// `LASTID`: the group's last delivered ID is raised to at least this.
+    /// `LASTID`: the group's last delivered ID is raised to this ID if it is lower.
     last_id: Id,
 }
 
@@ -189,7 +188,8 @@ impl Claim {
         }
     }
 
-    /// Transfers `pending` to `consumer` and returns the entry, if it has been idle for long enough.
+    /// If `pending` has been idle for at least `min_idle_ms`, transfers it to `consumer` and returns the
+    /// reply for that entry.
     fn assign_if_idle(
         &self,
         key: &mut KeyWriteSet,
@@ -222,7 +222,7 @@ impl Claim {
 }
 
 /// `XCLAIM key group consumer min-idle-time id … [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE] [JUSTID]
-/// [LASTID id]`. The first argument is the key's name.
+/// [LASTID id]`. `args` begins with the key's name.
 pub(super) fn xclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [key_name, group, consumer, min_idle, rest @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let mut group = find(key, key_name, group)?;
@@ -263,7 +263,8 @@ pub(super) fn xclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
 }
 
 /// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`: returns the next cursor, the
-/// claimed entries, and the IDs of deleted entries. The first argument is the key's name.
+/// claimed entries, and the IDs of pending entries that have been deleted from the stream. `args` begins with
+/// the key's name.
 pub(super) fn xautoclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     const BAD_COUNT: CollectionError = CollectionError::text("ERR COUNT must be > 0");
     let [name, group, consumer, min_idle, start, options @ ..] = args else {

@@ -11,14 +11,14 @@ use crate::args::{integer, is};
 use crate::limits::{check_stream_name, pending_entries_max};
 use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
-/// Minimum interval between updates of a consumer's seen time by reads that return nothing, so that most
-/// polls write nothing.
+/// A read that returns no entries updates the consumer's `seen-time` only if the stored time is at least this
+/// old. A consumer that polls an idle stream therefore rarely causes a write.
 const SEEN_UPDATE_INTERVAL_MS: u64 = 1_000;
 
 /// The parsed arguments of `XREAD` or `XREADGROUP`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamReadRequest<'a> {
-    /// The group and the consumer.
+    /// The names of the group and the consumer, for `XREADGROUP`.
     pub group: Option<(&'a [u8], &'a [u8])>,
     /// How long to block if there are no entries, in milliseconds. 0 blocks forever; `None` does not block.
     pub block_ms: Option<u64>,
@@ -133,7 +133,8 @@ pub fn check_group_read(
     find_group(key, key_name, group, start).map(drop)
 }
 
-/// Returns the group and, if `start` requests the consumer's history, the ID after which it begins.
+/// Looks up the group, and parses `start`. The returned ID is `None` if `start` is `>`, which requests new
+/// entries. Otherwise the command requests the consumer's pending entries after that ID.
 fn find_group(
     key: &KeyWriteSet,
     key_name: &[u8],
@@ -176,7 +177,8 @@ pub(super) fn xreadgroup(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collec
             if !is(ack_mode, "noack") && !delivered.is_empty() {
                 consumer.active_ms = Some(now);
                 for (id, _) in &delivered {
-                    // If the group was rewound, the entry may still be pending for a consumer.
+                    // If `XGROUP SETID` has moved the group back, the entry may still be pending from an
+                    // earlier delivery. Remove that pending entry before creating the new one.
                     group.acknowledge(key, *id);
                     group.new_pending(key, *id, &consumer.name).write(key);
                 }
@@ -195,6 +197,9 @@ pub(super) fn xreadgroup(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collec
 }
 
 /// Returns up to `count` entries that are new to the group, and advances the group past them.
+///
+/// The group has one *cursor* for each primary rank (the position in the key's preference list of the node
+/// that added an entry). An entry is new if its ID is above the cursor of its rank. See [`Group::cursors`].
 fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, CollectionReply)> {
     let cursors = group.cursors(key);
     let cursor_of = |rank: u8| {
@@ -205,6 +210,7 @@ fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, C
     };
     let first = cursors.iter().map(|(_, cursor)| *cursor).min().unwrap_or(group.last_delivered_id);
     let is_new = |entry: &&Element| id_of(entry) > cursor_of(writer_rank(entry));
+    // First deliver the entries that arrived late, after the group's cursor had passed their IDs.
     let late = gaps::late_entries(key, cursors.iter().map(|(rank, _)| *rank));
     group.delivered_late_ids.retain(|id| late.contains(id));
     let missed = late.iter().filter(|id| **id > group.start && !group.delivered_late_ids.contains(id));
@@ -215,6 +221,7 @@ fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, C
     let mut delivered: Vec<(Id, CollectionReply)> =
         missed.map(|entry| (id_of(entry), to_reply(entry))).collect();
     let (missed_count, count) = (delivered.len(), count - delivered.len());
+    // Then deliver the entries after the cursors.
     let entries = key.iter(ElementKind::StreamEntry, count_through(key, first)).filter(is_new).take(count);
     delivered.extend(entries.map(|entry| (id_of(entry), to_reply(entry))));
     group.delivered_late_ids.extend(delivered.iter().map(|(id, _)| *id).filter(|id| late.contains(id)));
@@ -236,7 +243,8 @@ fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, C
     delivered
 }
 
-/// The consumer's pending entries after `start`. Each counts as delivered again.
+/// Returns up to `count` of the consumer's pending entries after `start`. This counts as another delivery of
+/// each entry, so it updates the entry's delivery time and delivery count.
 fn history(
     key: &mut KeyWriteSet,
     group: &Group,

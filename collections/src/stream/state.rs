@@ -1,21 +1,29 @@
 //! A stream's metadata, stored as elements of [`ElementKind::Stream`].
 //!
-//! An element ID has four fields, from the highest bit: a group number (42 bits), a section (2 bits), an item
-//! (80 bits) and a primary rank (4 bits), which is the writer's position in the key's preference list.
-//! Elements that all primaries share have the rank [`SHARED_RANK`].
+//! An element ID has four fields, starting at the highest bit: the number of a consumer group (42 bits), a
+//! section within that group (2 bits), an item within that section (80 bits) and a *primary rank* (4 bits).
+//! The primary rank is the position of the writing node in the key's preference list. In the table,
+//! "writer's" means that the ID contains that rank, so primaries of different ranks write different elements.
+//! "Shared" means that all primaries write the same element, whose ID contains [`SHARED_RANK`].
 //!
 //! | element | group | section | item | rank | name | value |
 //! |---|---|---|---|---|---|---|
-//! | a rank's [`Head`] | 0 | 0 | 0 | own | | last ID, highest deleted ID, entries added |
-//! | a rank's [gaps](super::gaps) | 0 | 0 | 1 | own | | actor, pairs of IDs |
+//! | a rank's [`Head`] | 0 | 0 | 0 | writer's | | last ID, highest deleted ID, entries added |
+//! | a rank's [gaps](super::gaps) | 0 | 0 | 1 | writer's | | actor ID, bounds of each gap |
 //! | consumer group | number | 0 | 0 | shared | group name | see [`Group`] |
 //! | consumer | number | 1 | hash of the name | shared | consumer name | seen time, active time |
-//! | pending entry | number | 2 | time (44 bits), sequence (36) | own | | delivery time and count, consumer |
-//! | pending entry whose ID does not fit | number | 3 | hash of the ID | own | entry ID | as above |
+//! | pending entry | number | 2 | entry ID | writer's | | delivery time and count, consumer |
+//! | pending entry with a large ID | number | 3 | hash of the entry ID | writer's | entry ID | as above |
 //!
-//! A group's number is the hash of its name, so both sides of a partition derive the same one. A pending
-//! entry has the rank of the primary that first delivered it; [`ElementId::rank`] explains why. Only
-//! client-supplied IDs can fail to fit: those beyond the year 2527, or with a sequence number above 2^36.
+//! A group's number is the hash of its name, so both sides of a network partition derive the same number.
+//!
+//! A pending entry has the rank of the primary that first delivered it. That primary therefore knows all
+//! pending entries of its rank, and can replace their tombstones with a trim watermark (see
+//! [`gyre_storage::StreamTrim`]).
+//!
+//! In section 2, the item holds the entry ID as 44 bits of time and 36 bits of sequence number. An ID is too
+//! large for that if its time is beyond the year 2527, or if its sequence number is 2^36 or more. This
+//! happens only if a client has chosen such an ID.
 
 use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK, varint};
 
@@ -70,12 +78,14 @@ impl Reader<'_> {
     }
 }
 
-/// The stream's last ID and counts, as written by the primaries of one rank, or aggregated over all ranks.
+/// A *head*: a stream's last ID, highest deleted ID and number of entries added. Each primary rank has its
+/// own stored head, so that concurrent primaries do not overwrite each other's values. [`Head::aggregate`]
+/// combines the stored heads into the values for the whole stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Head {
     /// The ID of the last entry added.
     pub(super) last_id: Id,
-    /// The highest ID deleted explicitly, as opposed to trimmed.
+    /// The highest ID that `XDEL` has deleted. Trimming does not change it.
     pub(super) max_deleted_id: Id,
     /// The number of entries added.
     pub(super) entries_added: u64,
@@ -98,7 +108,7 @@ impl Head {
         })
     }
 
-    /// The aggregate of all heads.
+    /// Combines the heads of all ranks: takes the maximum of each ID, and the sum of the counts.
     pub(super) fn aggregate(key: &KeyWriteSet) -> Head {
         Head::all(key).fold(Head::default(), |all, (_, head)| Head {
             last_id: all.last_id.max(head.last_id),
@@ -123,23 +133,28 @@ impl Head {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Group {
     pub(super) name: Vec<u8>,
+    /// The hash of `name`, with which the IDs of all of the group's elements begin.
     number: u128,
-    /// The start ID that a client has set. No entry up to it is delivered.
+    /// The position that a client has set, for example with `XGROUP CREATE` or `XGROUP SETID`. Only entries
+    /// with higher IDs are delivered.
     pub(super) start: Id,
     /// The last ID delivered.
     pub(super) last_delivered_id: Id,
     /// The number of entries added up to `last_delivered_id` (`entries-read`), if known.
     pub(super) entries_read: Option<u64>,
-    /// Each rank's last ID when the group last scanned it. If a head has advanced since, entries before
-    /// `last_delivered_id` may still be new, because the other side of a partition added them.
+    /// For each primary rank, the ID up to which the group has scanned that rank's entries. Usually this is
+    /// the `last_id` that the rank's [`Head`] had at the time of the scan. If the head has advanced since,
+    /// the rank may have undelivered entries even below `last_delivered_id`, added on the other side of a
+    /// partition.
     scanned_ids: Vec<(u8, Id)>,
-    /// The entries in [gaps](super::gaps) that have been delivered.
+    /// The IDs of the late entries (see [`super::gaps`]) that have been delivered, so that they are not
+    /// delivered again.
     pub(super) delivered_late_ids: Vec<Id>,
 }
 
 impl Group {
     fn number(name: &[u8]) -> u128 {
-        // Number 0 is reserved for the heads.
+        // Number 0 is reserved for the heads and gaps, which belong to no group.
         hash(name, 42).max(1)
     }
 
@@ -188,7 +203,8 @@ impl Group {
     /// All groups, sorted by name.
     pub(super) fn all(key: &KeyWriteSet) -> Vec<Group> {
         let (mut groups, mut number) = (Vec::new(), 1);
-        // Past the highest group number, element IDs would wrap around.
+        // Stop after the highest possible group number. A larger one would overflow the element ID, and the
+        // search would start over.
         while number <= u128::MAX >> GROUP_SHIFT
             && let Some(element) = key.iter(KIND, key.rank_of(element_id(number, 0, 0, 0))).next()
         {
@@ -241,7 +257,8 @@ impl Group {
         self.scanned_ids = Head::all(key).map(|(rank, head)| (rank, head.last_id)).collect();
     }
 
-    /// For each rank, the ID after which its entries are new to the group.
+    /// The group's *cursor* for each primary rank: entries of that rank with a higher ID are new to the
+    /// group.
     pub(super) fn cursors(&self, key: &KeyWriteSet) -> Vec<(u8, Id)> {
         let cursor = |(rank, head): (u8, Head)| {
             let scanned_id = self
@@ -263,7 +280,9 @@ impl Group {
     /// further entries may follow.
     pub(super) fn advance(&mut self, key: &KeyWriteSet, cursors: &[(u8, Id)], end: Id, has_more: bool) {
         if has_more && end < self.last_delivered_id {
-            // More entries arrived late than this read requested.
+            // This read reached its `COUNT` while it was still catching up on entries below
+            // `last_delivered_id`. Advance the lagging ranks only to `end`, so that the next read continues
+            // from there.
             let lagging = cursors.iter().filter(|(_, cursor)| *cursor < self.last_delivered_id);
             let lagging: Vec<(u8, Id)> = lagging.map(|(rank, cursor)| (*rank, end.max(*cursor))).collect();
             self.scanned_ids.retain(|(rank, _)| lagging.iter().all(|(other_rank, _)| other_rank != rank));
@@ -279,9 +298,9 @@ impl Group {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Consumer {
     pub(super) name: Vec<u8>,
-    /// The time of its last request, as a Unix time in milliseconds.
+    /// The time of the consumer's last request, as a Unix time in milliseconds.
     pub(super) seen_ms: u64,
-    /// When it last received an entry.
+    /// The time at which the consumer last received an entry, or `None` if it has received none.
     pub(super) active_ms: Option<u64>,
 }
 
@@ -395,7 +414,7 @@ impl Group {
     /// Removes `id` from the pending entries. Returns whether it was pending.
     pub(super) fn acknowledge(&self, key: &mut KeyWriteSet, id: Id) -> bool {
         let mut existed = false;
-        // Both sides of a partition may have delivered it.
+        // If both sides of a partition have delivered the entry, it is pending under more than one rank.
         while let Some(pending) = self.pending(key, id) {
             existed |= key.remove_by_id(pending.element_id);
         }

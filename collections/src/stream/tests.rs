@@ -1,5 +1,8 @@
-//! Tests that streams reply as in Redis, lose nothing across a partition, and stay proportional in size to
-//! their contents over time.
+//! Tests that stream commands reply as in Redis, that no entry is lost in a network partition, and that the
+//! stored size of a long-lived stream stays proportional to its number of entries.
+//!
+//! Some handlers expect the key's name as their first argument. In a line such as `xpending s s g`, the first
+//! `s` selects the key, and the second `s` is that argument.
 
 use std::collections::BTreeSet;
 
@@ -78,10 +81,12 @@ fn oversized_ids_keep_their_order_in_the_pending_list() {
     );
 }
 
-/// The stream on one side of a partition, with that side's primary.
+/// One side of a network partition: its copy of the stream, and the node that acts as the primary there.
 struct Side {
     elements: Elements,
+    /// The primary's position in the key's preference list.
     rank: usize,
+    /// Identifies the primary's writes. A real primary changes this ID after a write with an unknown outcome.
     writer_id: u64,
 }
 
@@ -90,8 +95,8 @@ impl Side {
         Side { elements: Elements::default(), rank, writer_id: 7 }
     }
 
-    /// Runs a command at time `clock` and applies its changes. Returns the reply and the encoded element
-    /// patch.
+    /// Runs a command at time `clock` and applies its changes. Returns the reply, and the changes as an
+    /// encoded [`Patch`].
     fn run(&mut self, clock: u64, line: &str) -> (CollectionReply, Vec<u8>) {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         let env = CommandEnv {
@@ -137,7 +142,7 @@ fn ids(reply: &CollectionReply) -> Vec<Vec<u8>> {
 }
 
 proptest! {
-    /// Two nodes act as the stream's primary, alternately or, during a partition, concurrently.
+    /// Two nodes act as the stream's primary, either in turn or, as during a partition, at the same time.
     #[test]
     fn each_entry_reaches_the_group_and_none_is_lost(
         steps in prop::collection::vec((0usize..2, 0u8..12), 0..300), has_explicit_ids in any::<bool>()
@@ -148,7 +153,7 @@ proptest! {
         sides[1].merge(&created);
         let (mut added, mut deleted, mut delivered, mut acknowledged) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-        // Each command has a distinct timestamp.
+        // Steps are 32 clock ticks apart, so that each command within a step can have its own timestamp.
         for (clock, (side, step)) in (2u64..).step_by(32).zip(steps) {
             match step {
                 0..4 => {
@@ -224,7 +229,7 @@ proptest! {
         prop_assert_eq!(sorted(added.iter()), added);
     }
 
-    /// Replicas that receive all changes converge, in any order of delivery.
+    /// Replicas that receive all changes converge, whatever the order in which the changes arrive.
     #[test]
     fn the_order_of_rows_does_not_matter(steps in prop::collection::vec((0usize..2, 0u8..6), 0..200)) {
         let (mut sides, mut log) = ([Side::new(0), Side::new(1)], Vec::new());
@@ -286,7 +291,8 @@ fn sorted<'a>(ids: impl Iterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
     ids
 }
 
-/// Every ten minutes for a year, an entry is added, read, acknowledged and removed, by each removal method.
+/// Every ten minutes for a year, an entry is added, read, acknowledged and removed. The test runs with each
+/// way of removing entries: `MAXLEN`, `MAXLEN ~` and `XDEL`.
 #[test]
 fn a_stream_that_has_run_for_a_year_has_few_more_rows_than_entries() {
     const STEPS: u64 = 365 * 24 * 6;

@@ -7,10 +7,11 @@ use super::state::Head;
 use crate::args::integer;
 use crate::{CollectionError, KeyWriteSet};
 
-/// With `~`, entries are removed in multiples of this: the default size of a stream node (a block of entries
-/// in the radix tree) in Redis.
+/// Redis stores a stream in *blocks* of this many entries by default (`stream-node-max-entries`), and
+/// approximate trimming (`~`) removes only whole blocks. Gyre has no such blocks, but computes where their
+/// boundaries would be, so that it removes the same entries as Redis.
 const NODE_ENTRIES: usize = 100;
-/// With `~`, the default `LIMIT` on the entries removed.
+/// The default `LIMIT`: the maximum number of entries that one approximate trim (`~`) removes.
 const LIMIT_DEFAULT: usize = 100 * NODE_ENTRIES;
 
 /// The entries to keep.
@@ -26,7 +27,7 @@ enum Strategy {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trim {
     strategy: Strategy,
-    /// With `~`: the maximum number of entries to remove.
+    /// The maximum number of entries to remove if the trim is approximate (`~`), or `None` if it is exact.
     approximate_limit: Option<usize>,
 }
 
@@ -39,8 +40,8 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Parses one trim option at the start of `args` and returns the remaining arguments; `None` if there is
-    /// no such option.
+    /// Parses one trim option at the start of `args` and returns the remaining arguments. Returns `None` if
+    /// `args` does not start with a trim option.
     pub(super) fn parse_option<'w, 'a>(
         &mut self,
         args: &'w [&'a [u8]],
@@ -84,7 +85,7 @@ impl Options {
         Ok(Some(rest))
     }
 
-    /// Validates the parsed options. `must_trim` is set for `XTRIM`, which requires a strategy.
+    /// Validates the parsed options. `must_trim` is set for `XTRIM`, which requires `MAXLEN` or `MINID`.
     pub(super) fn finish(self, must_trim: bool) -> Result<Option<Trim>, CollectionError> {
         if self.strategy.is_none() && self.limit.is_some_and(|limit| limit > 0) {
             return Err(CollectionError::text(
@@ -111,7 +112,8 @@ impl Options {
 }
 
 impl Trim {
-    /// Trims the stream, which has had `added` entries in total. Returns the number removed.
+    /// Trims the stream, and returns the number of entries removed. `added` is the number of entries that
+    /// have ever been added to the stream.
     pub(super) fn run(self, key: &mut KeyWriteSet, added: u64) -> usize {
         let length = key.len(ElementKind::StreamEntry);
         let surplus = match self.strategy {
@@ -132,13 +134,14 @@ impl Trim {
     }
 }
 
-/// The size that the first stream node would have in Redis, after earlier removals.
+/// The number of entries that the first block would still hold in Redis, if `added` entries were ever added
+/// to the stream and `length` of them remain.
 fn first_node_len(added: u64, length: usize) -> usize {
     let removed = added.saturating_sub(length as u64) % NODE_ENTRIES as u64;
     NODE_ENTRIES - usize::try_from(removed).unwrap_or(0)
 }
 
-/// How many of `surplus` entries Redis would remove, given that it removes only whole nodes.
+/// How many of `surplus` entries Redis would remove, given that it removes only whole blocks.
 fn whole_nodes(added: u64, length: usize, surplus: usize) -> usize {
     let first = first_node_len(added, length);
     match surplus.checked_sub(first) {
@@ -148,7 +151,7 @@ fn whole_nodes(added: u64, length: usize, surplus: usize) -> usize {
     }
 }
 
-/// The number of stream nodes that Redis would have.
+/// The number of blocks in which Redis would store the stream.
 pub(super) fn node_count(key: &KeyWriteSet) -> usize {
     let length = key.len(ElementKind::StreamEntry);
     if length == 0 {

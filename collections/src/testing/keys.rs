@@ -11,11 +11,12 @@ use crate::{
 #[derive(Default)]
 pub(crate) struct Keyspace {
     keys: HashMap<Vec<u8>, Elements>,
+    /// Increases by one with each command. It determines the command's time, version and random seed.
     pub(crate) clock: u64,
 }
 
 impl Keyspace {
-    /// An empty write set on the current contents of `key`.
+    /// A write set that starts from the current contents of `key`, and has no changes yet.
     pub(crate) fn write_set(&self, key: &[u8]) -> KeyWriteSet {
         self.write_set_with(self.elements(key))
     }
@@ -24,6 +25,7 @@ impl Keyspace {
         self.keys.get(key).cloned().unwrap_or_default()
     }
 
+    /// A write set that starts from `elements`, and has no changes yet.
     pub(crate) fn write_set_with(&self, elements: Elements) -> KeyWriteSet {
         let env =
             CommandEnv { now: UnixMillis(1_700_000_000_000 + self.clock), actor: 7, random_seed: self.clock };

@@ -7,7 +7,7 @@ use crate::{CollectionError, CollectionReply, KeyWriteSet, find};
 pub(crate) use keys::Keyspace;
 
 impl Keyspace {
-    /// Runs `name argument …` and returns the reply as text.
+    /// Runs the command in `line`, written as `name argument …`, and returns the reply as text.
     pub(crate) fn query(&mut self, line: &str) -> String {
         let args = split_args(line);
         format_reply(self.run(args[0], &args[1..]))
@@ -29,7 +29,7 @@ pub(crate) fn empty_write_set(random_seed: u32) -> KeyWriteSet {
     keys.write_set(b"")
 }
 
-/// Runs `name argument …` on `key`. The line omits the key's name.
+/// Runs the command in `line`, written as `name argument …`, on `key`. The line omits the key's name.
 pub(crate) fn run(key: &mut KeyWriteSet, line: &str) -> Result<CollectionReply, CollectionError> {
     let args = split_args(line);
     (find(args[0]).unwrap().run)(key, &args[1..])

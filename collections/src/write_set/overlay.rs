@@ -1,7 +1,9 @@
 //! A key's elements with an overlay of uncommitted changes.
 //!
-//! The base elements are shared and copy-on-write, so modifying them is expensive. Lookups by name, counts
-//! and pops avoid that cost. The overlay is merged lazily, on the first ordered access after a change.
+//! The key's original elements are shared and copy-on-write, so applying the changes to them is expensive.
+//! The changes are therefore kept in a separate map, which suffices for lookups by ID, for counts and for
+//! most pops. A *merged* copy, with the changes applied, is built only when an operation needs the elements
+//! in order.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -12,20 +14,25 @@ use super::{End, UNCOMMITTED};
 
 #[derive(Clone, Debug)]
 pub(super) struct Overlay {
+    /// The key's elements before any change.
     base: Elements,
     /// The new state of each changed element ID; `None` if removed.
     changed: BTreeMap<ElementId, Option<Element>>,
-    /// The change in element count relative to `base`, by kind.
+    /// The change in element count relative to `original`, for each kind.
     len_delta: [isize; ElementKind::COUNT],
     /// Whether any element was added or replaced.
     has_puts: bool,
-    /// A lower bound on the number of `base` elements removed from each end.
+    /// For each end of a list or sorted set, how many consecutive `original` elements are known to have been
+    /// removed there. The next pop skips them without checking them again.
     removed_from_end: BTreeMap<(ElementKind, End), usize>,
-    /// The outermost element ID (its upper half) at each end of a list, cached for pushes.
+    /// The outermost position that has been used at each end of a list, cached for pushes. A *position* is
+    /// the upper 64 bits of a list element's ID.
     outermost_position: BTreeMap<End, Option<u64>>,
+    /// `original` with the changes applied. It is built on first use, and kept up to date afterward.
     merged: OnceCell<Elements>,
-    /// The state of a list's left and right sides (below and above [`LIST_MIDDLE`]), cached for computing
-    /// trim watermarks. No changes may follow once it is set.
+    /// For the left and the right side of a list (the positions below and above [`LIST_MIDDLE`]), the
+    /// positions that limit how far a trim watermark can advance. They are computed once and never updated,
+    /// so the overlay must not be changed after the first call to [`Overlay::trim_watermark_for`].
     sides: [OnceCell<ListSide>; 2],
 }
 
@@ -98,7 +105,7 @@ impl Overlay {
         ElementKind::TYPES.into_iter().find(has_any)
     }
 
-    /// Whether all changes are removals and the overlay is not yet merged.
+    /// Whether all changes are removals and the `merged` copy has not been built.
     fn has_only_removals(&self) -> bool {
         !self.has_puts && self.merged.get().is_none()
     }
@@ -117,8 +124,9 @@ impl Overlay {
         nth(&self.base, kind, end, *removed_from_end)
     }
 
-    /// The trim watermark that records the removal of `removed` from a list, if it needs no tombstone. See
-    /// [`Elements::list_watermark_after_pop`].
+    /// The trim watermark that can record the removal of the list element `removed`, as the watermark's
+    /// element ID and the position up to which it trims. Returns `None` if the removal needs a tombstone
+    /// instead. See [`Elements::list_watermark_after_pop`].
     pub(super) fn trim_watermark_for(&self, removed: ElementId) -> Option<(ElementId, u64)> {
         let is_right = removed.halves().0 >= LIST_MIDDLE;
         let side = self.sides.get(usize::from(is_right))?;
@@ -138,14 +146,14 @@ impl Overlay {
         outermost_position
     }
 
-    /// The `base` element of `kind` at `index`, unless it has been removed. Always `None` unless
-    /// [`Overlay::has_only_removals`].
+    /// The element of `kind` at `index` in `original`. Returns `None` if that element has been removed, or if
+    /// [`Overlay::has_only_unmerged_removals`] is false.
     pub(super) fn unchanged_base_element(&self, kind: ElementKind, index: usize) -> Option<&Element> {
         let element = self.base.nth(kind, index).filter(|_| self.has_only_removals())?;
         (!self.changed.contains_key(&element.id)).then_some(element)
     }
 
-    /// Number of elements of `kind` in `base`.
+    /// Number of elements of `kind` in `original`.
     pub(super) fn base_len(&self, kind: ElementKind) -> usize {
         self.base.len(kind)
     }

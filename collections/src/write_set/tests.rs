@@ -1,4 +1,5 @@
-//! Lists behave like a reference model under any mix of writers, and their row count stays small.
+//! Tests that a list behaves like a `Vec`, whichever nodes write to it, and that it is stored in few rows.
+//! Here, each element, tombstone and trim watermark counts as one row.
 
 use std::collections::BTreeSet;
 
@@ -95,7 +96,8 @@ proptest! {
 }
 
 proptest! {
-    /// Two nodes act as a list's primary, either alternately or concurrently during a network partition.
+    /// Two nodes act as a list's primary, either in turn or, as during a network partition, at the same time.
+    /// `sides` holds each node's copy of the list.
     #[test]
     fn a_pushed_element_remains_until_it_is_popped(
         steps in prop::collection::vec((0usize..2, 0u8..7, any::<bool>()), 0..200), ms_per_command in 0u64..3
@@ -161,7 +163,7 @@ fn a_queue_that_has_run_for_a_year_has_no_more_rows_than_elements() {
     for (push, pop) in [(End::Left, End::Right), (End::Right, End::Left), (End::Left, End::Left)] {
         let mut elements = Elements::default();
         for number in 0..STEPS {
-            // Bursts within one millisecond, separated by long pauses.
+            // Commands run in bursts of 1,000 within one millisecond, with long pauses between the bursts.
             let now = number / 1_000 * 1_000 * STEP_MS;
             let mut list = write_set(elements.clone(), now, 7);
             if number % 20 < 10 {
@@ -192,6 +194,8 @@ fn repeated_inserts_at_one_position_relabel_few_elements() {
             list.insert(index, &value);
             model.insert(index, value);
             rows += commit(list, &mut elements, 2 + u64::from(number));
+            // Each insert goes after the previous one (`step` is 1), before it (0), or alternately before and
+            // after it (2).
             index += if step == 2 { (number % 2) as usize } else { step };
         }
         assert_eq!(values(&write_set(elements, 0, 0)), model, "{name}");

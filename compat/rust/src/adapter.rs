@@ -1,4 +1,4 @@
-//! A common interface to the client libraries, so that the workload is written only once.
+//! A common interface to the client libraries, so that each test case is written only once.
 
 use crate::job::Job;
 
@@ -37,11 +37,11 @@ pub enum Expiry {
     Ex(u64),
     /// Milliseconds from now.
     Px(u64),
-    /// Unix seconds.
+    /// A Unix time in seconds.
     ExAt(u64),
-    /// Unix milliseconds.
+    /// A Unix time in milliseconds.
     PxAt(u64),
-    /// Keeps the key's current expiry (KEEPTTL).
+    /// The key's current expiry time, unchanged (KEEPTTL).
     Keep,
 }
 
@@ -61,20 +61,20 @@ pub struct SetOptions {
     pub expiry: Option<Expiry>,
     /// NX or XX.
     pub condition: Option<Condition>,
-    /// GET.
+    /// Whether to return the key's previous value (the GET option).
     pub get: bool,
 }
 
-/// One client library in one mode.
+/// A connected client of one library in one of its modes, such as blocking, async or cluster.
 pub trait Adapter: Sized {
-    /// Whether this is a cluster driver.
+    /// Whether this is a Redis Cluster client, which routes each command to a node by its key.
     const CLUSTER: bool;
     /// Whether all keys in a pipeline must be in the same slot.
     const PIPELINE_NEEDS_ONE_SLOT: bool = false;
     /// Whether a pipeline with a failing command still returns the replies to the other commands.
     const PIPELINE_REPORTS_EACH_ERROR: bool = true;
 
-    /// Connects to `address` with database `db`.
+    /// Connects to `address`, and selects the database `db`.
     async fn open(job: &Job, address: &str, db: u8) -> Result<Self, String>;
     /// SET, using the library's typed options.
     async fn set(&mut self, key: &[u8], value: &[u8], options: SetOptions) -> ReplyResult;
@@ -90,15 +90,16 @@ pub trait Adapter: Sized {
     async fn exists(&mut self, keys: &[String]) -> ReplyResult;
     /// INCR.
     async fn incr(&mut self, key: &str) -> ReplyResult;
-    /// Runs the `collections` case with the library's typed methods.
+    /// Runs the whole `collections` test case, with the library's typed methods.
     async fn collections(&mut self, job: &Job) -> Result<(), String>;
-    /// Sends a raw command. A cluster driver routes it by its first key.
+    /// Sends a raw command. A cluster client routes it by its first key.
     async fn call(&mut self, args: &[&[u8]]) -> ReplyResult;
     /// Sends the commands as one pipeline, and returns their replies.
     async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String>;
-    /// Returns the keys of a full SCAN. A cluster driver scans every primary.
+    /// Returns the keys of a full SCAN. A cluster client scans every node.
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String>;
-    /// Sends a raw command to the entry node, bypassing a cluster driver's routing.
+    /// Sends a raw command to the node that the client was given to connect to (`Job::entry`), even if a
+    /// cluster client would route the command elsewhere.
     async fn call_entry(&mut self, args: &[&str]) -> ReplyResult;
     /// Closes the client.
     async fn close(self) {}

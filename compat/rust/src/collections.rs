@@ -1,5 +1,5 @@
-//! The `collections` case: hashes, sets, sorted sets and lists. It tests each library's typed methods and reply
-//! conversions, so it is written once per library instead of using [`crate::adapter::Adapter`].
+//! The `collections` test case: hashes, sets, sorted sets and lists. It tests each library's typed methods
+//! and reply conversions, so it is written once per library instead of using [`crate::adapter::Adapter`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -19,7 +19,7 @@ use crate::job::Job;
 
 type CaseResult = Result<(), String>;
 
-/// The keys of the case: one hash, and two of each other type.
+/// Returns the keys of the test case: one hash, two sets, two sorted sets and two lists.
 fn keys(job: &Job) -> [String; 7] {
     ["hash", "set", "set2", "zset", "zset2", "list", "list2"].map(|name| job.key("collections", name))
 }
@@ -28,7 +28,8 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Fails unless the reply equals `expected`. The client converts it to the type of `expected`.
+/// Fails unless the reply equals `expected`. The type of `expected` determines the type to which the client
+/// library converts the reply.
 fn expect_eq<T: Debug + PartialEq, E: ToString>(reply: Result<T, E>, expected: T, label: &str) -> CaseResult {
     let reply = reply.map_err(|error| format!("{label}: {}", error.to_string()))?;
     if reply == expected { Ok(()) } else { Err(format!("{label}: expected {expected:?}, got {reply:?}")) }
@@ -42,7 +43,10 @@ fn wrong_type<E: ToString>(reply: Result<Option<i32>, E>) -> CaseResult {
     }
 }
 
-/// Defines the case for redis-rs. `$wait` is `.await`, or empty for a blocking connection.
+/// Defines the test case for redis-rs, as the function `$name`.
+///
+/// `$commands` is the trait that has the command methods, and `$next` is the method that advances a scan
+/// iterator. `$wait` is `.await` for an async connection, and empty for a blocking one.
 macro_rules! redis_rs {
     ($name:ident, $commands:ident, $next:ident; $($wait:tt)*) => {
         pub async fn $name<C: $commands>(c: &mut C, job: &Job) -> CaseResult {
@@ -128,7 +132,7 @@ macro_rules! redis_rs {
 redis_rs!(blocking, Commands, next;);
 redis_rs!(asynchronous, AsyncCommands, next_item; .await);
 
-/// The case for fred.
+/// Runs the test case with the client library fred.
 pub async fn fred(c: &Client, job: &Job) -> CaseResult {
     let all = keys(job);
     let [hash, set, set2, zset, zset2, list, list2] = &all;

@@ -1,4 +1,4 @@
-//! Adapters for fred: RESP2, RESP3, and its cluster driver.
+//! Adapters for the client library fred: its standalone client with RESP2 or RESP3, and its cluster client.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -21,14 +21,15 @@ const SCAN_COUNT: u32 = 1000;
 /// A connected client. The const parameters select the mode: see the aliases below.
 pub struct Fred<const CLUSTER: bool, const RESP3: bool> {
     client: Client,
+    /// The address of the node that `call_entry` sends its commands to.
     entry: String,
 }
 
-/// One server, RESP2 (fred's default).
+/// The standalone client with RESP2, which is fred's default.
 pub type Resp2 = Fred<false, false>;
-/// One server, RESP3: fred requests it with an inline `HELLO 3`.
+/// The standalone client with RESP3. To switch to RESP3, fred sends `HELLO 3` as an inline command.
 pub type Resp3 = Fred<false, true>;
-/// The cluster driver.
+/// The cluster client.
 pub type Cluster = Fred<true, false>;
 
 impl<const CLUSTER: bool, const RESP3: bool> Adapter for Fred<CLUSTER, RESP3> {
@@ -147,6 +148,7 @@ where
     Ok(found)
 }
 
+/// Splits `args` into the command and the arguments that fred's `custom` method takes to send a raw command.
 fn custom(args: &[&[u8]]) -> (CustomCommand, Vec<Value>) {
     let name = String::from_utf8_lossy(args[0]).into_owned();
     let arguments = args[1..].iter().map(|arg| Value::Bytes(arg.to_vec().into())).collect();

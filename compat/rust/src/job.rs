@@ -1,30 +1,32 @@
-//! The runner's command line and its JSON output.
+//! The command line and the JSON output of this program, which runs test cases with one client library.
 
 use std::time::Duration;
 
 const DETAIL_CHARS_MAX: usize = 500;
 
-/// The work that `compat/run.py` assigns to one runner process.
+/// The work that `compat/run.py` assigns to one run of this program.
 #[derive(Clone, Debug, Default)]
 pub struct Job {
     /// The client's name in `compat/harness/matrix.py`.
     pub client: String,
-    /// The node to connect to, `host:port`.
+    /// The address of the node to connect to, as `host:port`.
     pub entry: String,
-    /// Every node, `host:port`.
+    /// The addresses of all nodes, as `host:port`.
     pub nodes: Vec<String>,
     /// The cases to run, in order.
     pub cases: Vec<String>,
     /// The prefix of every key in this run.
     pub prefix: String,
-    /// How many keys and commands the large cases use.
+    /// The number of keys in the `scan` case, and of commands in the `pipeline` case.
     pub many: usize,
-    /// Whether the servers were started for this run, so that a database may be flushed.
+    /// Whether a case may flush a database. This is allowed only if `compat/run.py` has started the servers
+    /// itself.
     pub flush: bool,
 }
 
 impl Job {
-    /// Parses `--name value` pairs and `--flush`. Ignores the options that only other runners use.
+    /// Parses `--name value` pairs and `--flush`. Ignores the options that only the corresponding Python and
+    /// Node.js programs use.
     pub fn from_arguments(mut arguments: impl Iterator<Item = String>) -> Job {
         let mut job = Job { many: 10_000, ..Job::default() };
         let list = |value: String| value.split(',').map(str::to_owned).collect();
@@ -47,7 +49,7 @@ impl Job {
         job
     }
 
-    /// Builds a key name. The keys of a case share a hash tag, so cluster drivers accept them in one command.
+    /// Builds a key name. The keys of a case share a hash tag, so cluster clients accept them in one command.
     pub fn key(&self, case: &str, name: impl std::fmt::Display) -> String {
         format!("{{{}:{case}}}:{name}", self.prefix)
     }

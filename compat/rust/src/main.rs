@@ -1,7 +1,9 @@
-//! Tests Rust clients against a running cluster: redis-rs (blocking, async, and both cluster drivers) and fred.
+//! Tests two Rust client libraries, redis-rs and fred, against a running cluster. Each library is tested in
+//! several modes, such as blocking, async and cluster.
 //!
-//! One process runs the cases named on its command line for one client and one entry node, and prints a
-//! JSON line per case, as the runners of every other language do (`compat/README.md`).
+//! `compat/run.py` starts this program with the name of one client, the node to connect to, and the test
+//! cases to run. The program prints one line of JSON per case, like the corresponding Python and Node.js
+//! programs (see "Runners" in `compat/README.md`).
 
 mod adapter;
 mod collections;

@@ -1,4 +1,5 @@
-//! Adapters for redis-rs: blocking, async (through its reconnecting `ConnectionManager`), and both cluster drivers.
+//! Adapters for the four clients of redis-rs: the blocking and async standalone clients, and the blocking and
+//! async cluster clients.
 
 use std::time::Duration;
 
@@ -15,7 +16,10 @@ use crate::job::{Job, split};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Implements the methods that all connection types share. `$wait` is `.await`, or empty for a blocking one.
+/// Implements the `Adapter` methods that are the same for all four clients.
+///
+/// `$collections` names the function in `crate::collections` that runs the `collections` case. `$wait` is
+/// `.await` for an async connection, and empty for a blocking one.
 macro_rules! shared_commands {
     ($collections:ident; $($wait:tt)*) => {
         async fn set(&mut self, key: &[u8], value: &[u8], options: SetOptions) -> ReplyResult {
@@ -59,7 +63,7 @@ macro_rules! shared_commands {
     };
 }
 
-/// The blocking client.
+/// The blocking standalone client.
 pub struct Blocking {
     client: Client,
     connection: Connection,
@@ -106,7 +110,7 @@ fn connect(client: &Client) -> Result<Connection, String> {
     Ok(connection)
 }
 
-/// The async client.
+/// The async standalone client. Its `ConnectionManager` reconnects automatically.
 pub struct Async {
     connection: ConnectionManager,
 }
@@ -151,7 +155,7 @@ impl Adapter for Async {
     }
 }
 
-/// The blocking cluster driver.
+/// The blocking cluster client.
 pub struct Cluster {
     nodes: Vec<String>,
     entry: String,
@@ -203,7 +207,7 @@ impl Adapter for Cluster {
     }
 }
 
-/// The async cluster driver.
+/// The async cluster client.
 pub struct ClusterAsync {
     nodes: Vec<String>,
     entry: String,
@@ -286,6 +290,7 @@ fn command(args: &[&[u8]]) -> Cmd {
     command
 }
 
+/// Builds a pipeline that returns a result for each of `commands`, even if some of them fail.
 fn queue(commands: &[Vec<String>]) -> Pipeline {
     let mut queue = pipe();
     for args in commands {
@@ -299,6 +304,7 @@ fn bytes<'a>(args: &[&'a str]) -> Vec<&'a [u8]> {
     args.iter().map(|arg| arg.as_bytes()).collect()
 }
 
+/// Converts `options` to the corresponding type of redis-rs.
 fn native(options: SetOptions) -> redis::SetOptions {
     let mut native = redis::SetOptions::default().get(options.get);
     if let Some(condition) = options.condition {

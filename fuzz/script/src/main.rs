@@ -1,6 +1,7 @@
 //! Runs generated Lua programs. Fails on a crash, a panic, a failed assertion inside Lua, too much CPU time
 //! in one step, memory above the budget, a script that does not stop, or an interpreter that is left
-//! corrupted.
+//! corrupted. A *step* is one call of `ScriptExecution::resume`: the script runs until it pauses, calls a
+//! command or ends.
 //!
 //! With `GYRE_FUZZ_PRINT=1`, prints each program and its result.
 #![no_main]
@@ -17,20 +18,25 @@ use gyre_scripting::{
 };
 use rustix::time::{ClockId, clock_gettime};
 
-/// Small, so that programs reach it quickly and allocations fail in many places.
+/// The size of the memory budget. It is small, so that programs exhaust it quickly and allocations fail in
+/// many places.
 const BUDGET_BYTES: usize = 6 << 20;
-/// Memory that the budget does not count: a script's free allowance, and the copies of one error message.
+/// An upper bound on the memory that the budget does not count: the first 512 KiB of a script's memory, and
+/// the copies that are made of an error message, which can be 1 MiB long.
 const UNCOUNTED_BYTES_MAX: usize = 10 << 20;
-/// A script is stopped after this many pauses, or this many commands.
+/// A script is stopped after this many pauses.
 const PAUSES_MAX: usize = 12;
+/// A script is stopped after it has called this many commands.
 const CALLS_MAX: usize = 200;
 /// Maximum number of pauses allowed for freeing the heap of a stopped script.
 const PAUSES_AFTER_STOP_MAX: usize = 200;
-/// A step takes about a millisecond without instrumentation.
+/// Maximum CPU time of one step. Without the fuzzer's instrumentation, a step takes about a millisecond.
 const STEP_TIME_MAX: Duration = Duration::from_millis(250);
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((mode, input)) = input.split_first() else { return };
+    // The lowest two bits of `mode` select how the program is generated. The next three select whether it
+    // runs as a function, as a library or as a script.
     let text = if mode & 3 == 0 { program::from_tokens(input) } else { program::from_grammar(input) };
     let code = match mode >> 2 & 7 {
         0 => ScriptCode::Function {
@@ -67,6 +73,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     }
 });
 
+/// The source of a function library whose code is `text` between `before` and `after`.
 fn library(before: &[u8], text: &[u8], after: &[u8]) -> ScriptSource {
     ScriptSource::new([b"#!lua name=lib\n", before, b" ", text, b"\n", after].concat())
 }
@@ -97,7 +104,8 @@ fn run_to_completion(interpreter: Interpreter, call: ScriptCall) -> ScriptOutput
     }
 }
 
-/// Replies of all shapes, made of the command's own arguments.
+/// Makes up a reply to a command from its arguments, `args`. The reply's type varies with the number of
+/// arguments and with `calls`, the number of commands so far.
 fn reply(args: Vec<Vec<u8>>, calls: usize) -> Reply {
     let kind = args.len() + calls;
     let mut items = args.into_iter().map(Reply::Bulk);
@@ -113,7 +121,8 @@ fn reply(args: Vec<Vec<u8>>, calls: usize) -> Reply {
     }
 }
 
-/// Unlike the wall clock, this does not advance while other processes use the machine.
+/// The CPU time of this thread. Unlike the wall clock, it does not advance while other processes use the
+/// machine.
 fn cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().expect("CPU time is not negative")
 }
@@ -121,13 +130,16 @@ fn cpu_time() -> Duration {
 static USED_BYTES: AtomicUsize = AtomicUsize::new(0);
 static PEAK_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-/// Counts allocated bytes, Lua's included, and overwrites freed memory so that a use after free has an effect.
+/// Counts allocated bytes, including those of the Lua heap. It also overwrites (*poisons*) freed memory, so
+/// that a use after free reads garbage and is likely to crash.
 struct CountingAllocator;
 
 #[global_allocator]
 static ALLOCATOR: CountingAllocator = CountingAllocator;
 
-/// Objects begin with their header, so overwriting more of a large block would only cost time.
+/// At most this many bytes at the start of a freed block are overwritten. A Lua object begins with its
+/// header, and destroying the header is enough to expose a use after free. Overwriting more would only cost
+/// time.
 const POISONED_BYTES_MAX: usize = 4096;
 
 fn count(added: usize, removed: usize) {
@@ -135,7 +147,8 @@ fn count(added: usize, removed: usize) {
     PEAK_BYTES.fetch_max(USED_BYTES.fetch_add(delta, Relaxed).wrapping_add(delta), Relaxed);
 }
 
-// SAFETY: every call is passed on to `System` unchanged, and only memory that is about to be freed is overwritten.
+// SAFETY: every call is passed on to `System` unchanged, and only memory that is about to be freed is
+// overwritten.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size(), 0);

@@ -1,6 +1,9 @@
-//! Turns the fuzzer's bytes into Lua source: by a grammar, which always compiles, or token by token, which rarely does.
+//! Turns the fuzzer's bytes into Lua source, in one of two ways. [`from_grammar`] follows a grammar, so its
+//! programs always compile. [`from_tokens`] maps each byte to a token or character, so its programs rarely
+//! do.
 
-/// A call of every library function. Capital letters after `$` are nonterminals: see [`Generator::expand`].
+/// A call of every library function. Here and in the lists below, `$` and a capital letter is a placeholder
+/// (a nonterminal of the grammar). [`Generator::nonterminal`] shows what each letter stands for.
 #[rustfmt::skip]
 const CALLS: &[&str] = &[
     "assert($E, $S)", "collectgarbage($S)", "error($E, $N)", "getmetatable($E)", "ipairs($T)($T, $N)", "load($F)",
@@ -96,7 +99,9 @@ const FUNCTIONS: &[&str] =
 const ARGUMENTS: &[&str] = &["$E", "$E, $A", "$N, $A", "$S, $A", "...", "$C", "unpack($T)"];
 const BLOCKS: &[&str] = &["$X", "$X $B"];
 
-/// The variables of the grammar, and helpers that build extreme values in few bytes of input.
+/// The start of every program from the grammar. It declares the variables that the lists above use, and
+/// helper functions with which a few bytes of fuzzer input can build huge tables, long argument lists and
+/// deeply nested calls. [`from_grammar`] replaces `FIFTY` with fifty arguments.
 const PRELUDE: &str = "local a, b, n, s, t = 1, 'b', 2, 'hello (world)', {3, 1, 2}
 local function f(...) return ... end
 local co = coroutine.create(function(...) while true do coroutine.yield(...) end end)
@@ -109,7 +114,7 @@ local function spread(count, f, ...) if count < 1 then return f(...) end return 
 local function nest(depth, f) if depth < 1 then return f() end return select(2, pcall(nest, depth - 1, f)) end
 ";
 
-/// Below this depth a nonterminal takes its first alternative, which ends the recursion.
+/// At this nesting depth and deeper, a nonterminal takes its first alternative, which ends the recursion.
 const DEPTH_MAX: usize = 12;
 
 /// A program in which each byte of `input` selects an alternative of the grammar.
@@ -147,6 +152,7 @@ impl Generator<'_> {
     }
 
     fn nonterminal(&mut self, name: char, depth: usize) {
+        // Whether the expansion must come to an end, by taking the simplest alternative.
         let is_last = depth >= DEPTH_MAX || self.input.is_empty();
         let alternatives = match name {
             'D' | 'Q' | 'L' => return self.terminal(name),
@@ -169,7 +175,8 @@ impl Generator<'_> {
         self.expand(alternative, depth + 1);
     }
 
-    /// A number, a string of bytes from the input, or the name of a library function.
+    /// Appends a number (`$D`), a quoted string (`$Q`) or the name of a library function (`$L`), as
+    /// determined by the next bytes of the input.
     fn terminal(&mut self, name: char) {
         let text = match name {
             'D' => self.byte().to_string(),
@@ -190,7 +197,8 @@ fn function_name(call: &str) -> &str {
 const TOKENS: &str = "and break do else elseif end false for function if in local nil not or repeat return then true until \
                       while ... .. == <= ~= [[ ]] --[=[ ]=] KEYS redis.register_function";
 
-/// `input` as source, in which a byte above 127 stands for a keyword or the name of a library function.
+/// Copies `input` as Lua source, but replaces each byte above 127 with a keyword, an operator or the name of
+/// a library function.
 pub fn from_tokens(input: &[u8]) -> Vec<u8> {
     let mut tokens: Vec<&str> =
         TOKENS.split(' ').chain(CALLS.iter().map(|call| function_name(call))).collect();

@@ -66,7 +66,9 @@ fn an_incomplete_argument_reports_the_missing_bytes() {
     assert_eq!(parse(b"*2\r\n$3\r\nGE"), Ok(Parsed::Incomplete { missing_bytes: 3 }));
 }
 
-/// Parses `first`, overwrites it with `junk`, appends `rest`, and returns the result of parsing again.
+/// Parses the incomplete request `first`, overwrites each of its bytes with `junk`, appends `rest`, and
+/// returns the result of parsing again. The junk affects the result only if the parser scans those bytes a
+/// second time.
 fn after_overwriting(first: &[u8], junk: u8, rest: &[u8]) -> Result<Parsed, ProtocolError> {
     let mut parser = Parser::new();
     assert!(matches!(parser.parse(first, &Limits::DEFAULT), Ok(Parsed::Incomplete { .. })));

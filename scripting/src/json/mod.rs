@@ -10,25 +10,28 @@ use mlua::{Lua, Table, Value};
 
 use crate::native::{Arguments, NativeError, lossy_string, register};
 
-/// Maximum nesting depth, regardless of the settings. Redis is limited by Lua's stack instead.
+/// Maximum nesting depth, regardless of the settings. Redis has no such fixed limit, but fails when Lua's
+/// stack is full.
 const DEPTH_MAX: i64 = 2000;
 
 /// The settings that a script can change.
 #[derive(Clone, Copy)]
 pub(crate) struct Settings {
-    /// Whether sparse arrays are encoded as objects. Otherwise they are an error.
+    /// Whether sparse arrays are encoded as objects. Otherwise, encoding a sparse array fails.
     converts_sparse: bool,
     /// An array is sparse if its largest index exceeds its number of items times this ratio. 0 disables the
     /// check.
     sparse_ratio: i64,
-    /// Arrays up to this length are never sparse.
+    /// An array whose largest index is at most this number never counts as sparse.
     sparse_safe: i64,
     encode_depth_max: i64,
     decode_depth_max: i64,
     encode_invalid: InvalidNumbers,
+    /// Whether decoding accepts numbers that JSON forbids, such as NaN, infinity and hexadecimal numbers.
     decodes_invalid: bool,
+    /// The number of significant digits of an encoded number.
     precision: i64,
-    /// Accepted for compatibility; has no effect.
+    /// The value of `cjson.encode_keep_buffer`. Scripts can set it for compatibility, but it has no effect.
     keeps_buffer: bool,
 }
 
@@ -36,6 +39,7 @@ pub(crate) struct Settings {
 #[derive(Clone, Copy, PartialEq)]
 enum InvalidNumbers {
     Error,
+    /// As `nan`, `inf` or `-inf`, although that is not valid JSON.
     Literal,
     Null,
 }
@@ -191,6 +195,7 @@ fn boolean_setting(args: &Arguments<'_>, position: usize, setting: &mut bool) ->
     Ok(Value::Boolean(*setting))
 }
 
+/// The index in `options` of the string argument at `position`.
 fn option(args: &Arguments<'_>, position: usize, options: &[&str]) -> Result<usize, NativeError> {
     let text = args.text(position)?;
     let found = options.iter().position(|option| option.as_bytes() == &*text.as_bytes());
@@ -199,6 +204,7 @@ fn option(args: &Arguments<'_>, position: usize, options: &[&str]) -> Result<usi
     })
 }
 
+/// `cjson.encode_invalid_numbers`: updates the setting if an argument is present, and returns its value.
 fn encode_invalid(args: &Arguments<'_>, settings: &mut Settings) -> Result<Vec<Value>, NativeError> {
     expect_at_most(args, 1)?;
     settings.encode_invalid = match args.get(1) {

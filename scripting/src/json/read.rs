@@ -10,8 +10,9 @@ use crate::number;
 
 /// At most this many bytes are parsed as one number, which bounds the parsing time.
 const NUMBER_BYTES_MAX: usize = 64 << 10;
-/// The error text for a failure of [`Work`] or [`Buffer`]. The script has been stopped by then, and never
-/// sees this text.
+/// The error text for a failure of [`Work`] (which counts the script's CPU time) or [`Buffer`] (which counts
+/// its memory). They fail only if the script was killed or has run out of memory. Either ends the script, so
+/// it never sees this text.
 const STOPPED: &str = "the script was stopped";
 
 pub(super) fn read(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value, NativeError> {
@@ -134,8 +135,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Whether the input continues with a number that C accepts but JSON does not: one with a leading `+` or
-    /// leading zeros, a hexadecimal one, infinity or NaN.
+    /// Whether the input continues with a number that C's `strtod` accepts but JSON does not: one with a
+    /// leading `+` or leading zeros, a hexadecimal one, infinity or NaN.
     fn is_invalid_number(&self) -> bool {
         let rest = self.rest();
         let digits = rest.strip_prefix(b"-").unwrap_or(rest);
@@ -153,7 +154,7 @@ impl<'a> Reader<'a> {
         let mut text = Buffer::default();
         self.offset += 1;
         loop {
-            // Copy a run of unescaped bytes at once.
+            // Copy all bytes up to the next quote, backslash or NUL in one piece.
             let plain = self
                 .work
                 .prefix_len(self.rest(), |byte| !matches!(byte, b'"' | b'\\' | 0))

@@ -21,7 +21,8 @@ struct Writer<'a> {
     work: Work,
 }
 
-/// The message, including its spelling, is that of Lua CJSON.
+/// The error for a value that cannot be encoded. The message is that of Lua CJSON, including the British
+/// spelling "serialise".
 fn serialize_error(value: &Value, reason: &str) -> NativeError {
     NativeError::new(format!("Cannot serialise {}: {reason}", type_name(value)))
 }
@@ -54,14 +55,16 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// The largest index, if all keys are positive integers.
+    /// The length of `table` as a JSON array, which is its largest index. Returns `None` if the table must be
+    /// encoded as an object: it has a key that is not a positive integer, or it is too sparse and the
+    /// settings convert sparse arrays to objects.
     fn array_length(&mut self, table: &Table) -> Result<Option<i64>, NativeError> {
         let (mut largest, mut items) = (0, 0_i64);
         for pair in table.pairs::<Value, Value>() {
             self.work.charge_checked(10)?;
             let index = match pair?.0 {
                 Value::Integer(index) => index,
-                // An integral value outside the range of Lua integers.
+                // A whole number that is too large in magnitude for mlua to present as `Value::Integer`.
                 Value::Number(index) if index.fract() == 0.0 => number::to_integer(index),
                 _ => return Ok(None),
             };
@@ -147,7 +150,7 @@ impl Writer<'_> {
         self.out.push(b'"')?;
         let mut rest = text;
         loop {
-            // Copy a run of bytes that need no escaping at once.
+            // Find the longest prefix that needs no escaping, and copy it in one piece.
             let is_special = |byte: u8| matches!(byte, b'"' | b'\\' | b'/' | 0..0x20 | 0x7f);
             let plain = self.work.prefix_len(rest, |byte| !is_special(byte))?;
             let (copied, other) = rest.split_at(plain);

@@ -1,7 +1,11 @@
 -- Builds the global environment of scripts. Runs once in each interpreter, before any script.
 --
 -- This file only selects the functions that scripts can access. Memory safety, read-only tables and all
--- limits are enforced in C (build/edits.rs) and in Rust. `host` holds the functions written in Rust.
+-- limits are enforced in Rust and in the patches to Lua's C code (`build/edits.rs`).
+--
+-- `host` holds the functions written in Rust (`src/host.rs`). Two helpers are written in C (`native/gyre.c`):
+-- `freeze(t)` makes the table `t` permanently read-only, and `overwrite(t, key, value)` sets a field even if
+-- `t` is frozen.
 
 local host = ...
 
@@ -13,14 +17,18 @@ local function raise_missing_global(_, name)
   raise("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'")
 end
 
-local strict = freeze({ __index = raise_missing_global })
+-- Makes it an error to read a field that does not exist.
+local strict_metatable = freeze({ __index = raise_missing_global })
 
--- The `_G` of scripts and functions, and the restricted globals that a library sees while it is being loaded.
-local globals, load_time_globals = setmetatable({}, strict), setmetatable({}, strict)
+-- `globals` is the `_G` of running scripts and functions. `load_time_globals` holds the few globals that a
+-- function library (the code passed to `FUNCTION LOAD`) can access while it is being loaded.
+local globals, load_time_globals = setmetatable({}, strict_metatable), setmetatable({}, strict_metatable)
 
--- The environment of libraries: a proxy for one of those two tables. Scripts cannot obtain a reference to it.
-local library_proxy = { __index = globals }
-local library_globals = freeze(setmetatable({}, library_proxy))
+-- The environment of function libraries is the empty table `library_globals`. Its metatable forwards every
+-- lookup to `load_time_globals` while a library is being loaded, and to `globals` at all other times. Scripts
+-- cannot obtain a reference to this environment or to its metatable.
+local library_metatable = { __index = globals }
+local library_globals = freeze(setmetatable({}, library_metatable))
 
 local no_metamethods = freeze({})
 
@@ -35,8 +43,9 @@ end
 
 ---------------------------------------------------------------------------------------------------- basic functions
 
--- Omitted: getfenv, setfenv and newproxy (CVE-2025-46818, CVE-2024-46981), and all functions that access
--- files.
+-- The list omits all functions that access files. It also omits `getfenv`, `setfenv` and `newproxy`, with
+-- which a script could affect other users' scripts (CVE-2025-46818) or manipulate the garbage collector
+-- (CVE-2024-46981).
 for _, name in ipairs({
   "_VERSION", "assert", "error", "getmetatable", "ipairs", "next", "pairs", "rawequal", "rawget", "rawset", "select",
   "setmetatable", "tonumber", "tostring", "type", "unpack", "xpcall",
@@ -46,14 +55,15 @@ end
 
 globals._G = globals
 
-local function expect(kind, value, position, name)
+local function check_argument_type(kind, value, position, name)
   if type(value) ~= kind then
     local actual = type(value)
     raise("bad argument #" .. position .. " to '" .. name .. "' (" .. kind .. " expected, got " .. actual .. ")")
   end
 end
 
--- A script's behavior must not depend on memory usage, because it may be retried on another node.
+-- This replacement does nothing and always reports zero. A script may be retried on another node, so its
+-- behavior must not depend on how much memory the interpreter uses.
 function globals.collectgarbage()
   return 0
 end
@@ -61,7 +71,7 @@ end
 globals.gcinfo = globals.collectgarbage
 
 -- As in Redis, `pcall` returns the message of an error table instead of the table.
-local function text_of(raised)
+local function message_or_value(raised)
   if type(raised) == "table" then
     local text = raised.err
     if type(text) == "string" or type(text) == "number" then
@@ -75,7 +85,7 @@ local function pcall_results(ok, ...)
   if ok then
     return true, ...
   end
-  return false, text_of((...))
+  return false, message_or_value((...))
 end
 
 function globals.pcall(...)
@@ -84,16 +94,17 @@ end
 
 local compile = host.compile
 
--- The chunk has the script's name, so that errors in it are reported with their line.
+-- `compile` gives the code the same chunk name as the running script. Only code with that name counts as
+-- script code when an error is reported with its line number.
 function globals.loadstring(text)
   if type(text) ~= "number" then
-    expect("string", text, 1, "loadstring")
+    check_argument_type("string", text, 1, "loadstring")
   end
   return compile(text)
 end
 
 function globals.load(reader)
-  expect("function", reader, 1, "load")
+  check_argument_type("function", reader, 1, "load")
   local pieces, length = {}, 0
   while true do
     local ok, piece = pcall(reader)
@@ -111,11 +122,12 @@ function globals.load(reader)
   end
 end
 
------------------------------------------------------------------------------------------------------------ libraries
+-------------------------------------------------------------------------------------------------- standard libraries
 
 math.random, math.randomseed = host.math.random, host.math.randomseed
 
--- All scripts share the metatable of strings (CVE-2025-46818).
+-- All scripts share the metatable of strings. If it were writable, one script could change how strings behave
+-- in the scripts of other users (CVE-2025-46818).
 freeze(getmetatable(""))
 
 local function new_cjson()
@@ -138,12 +150,13 @@ globals.cmsgpack = read_only(host.cmsgpack)
 globals.redis = read_only(host.redis)
 globals.server = globals.redis
 
------------------------------------------------------------------------------------------------------------ functions
+-------------------------------------------------------------------------------------------------- function libraries
 
--- The functions that the library being loaded has registered so far. Nil at all other times.
+-- While a library is being loaded, the functions that it has registered so far. At all other times, nil.
 local registered
 
--- The keys of named arguments are case-insensitive, as in Redis.
+-- Parses the table in `redis.register_function{function_name = ..., callback = ...}`. Its keys are
+-- case-insensitive, as in Redis.
 local function named_arguments(options)
   if type(options) ~= "table" then
     fail("calling redis.register_function with a single argument is only applicable to Lua table (representing named arguments).")
@@ -183,6 +196,7 @@ local function named_arguments(options)
   return name, callback, description, flags
 end
 
+-- Implements `redis.register_function`.
 local function register(...)
   local count = select("#", ...)
   local name, callback, description, flags = ...
@@ -206,14 +220,15 @@ local function register(...)
   registered[name] = { callback = callback, description = description, flags = flags or {} }
 end
 
--- The `redis` table that a library sees while it is being loaded.
+-- The `redis` table that a library can access while it is being loaded. It has `register_function`, `log`,
+-- and all constants except `REPL_*`.
 local load_time_redis = { register_function = register, log = host.redis.log }
 for name, value in next, host.redis do
   if type(value) ~= "function" then
     load_time_redis[name] = strings.sub(name, 1, 5) ~= "REPL_" and value or nil
   end
 end
-load_time_globals.redis = freeze(setmetatable(load_time_redis, strict))
+load_time_globals.redis = freeze(setmetatable(load_time_redis, strict_metatable))
 load_time_globals.server = load_time_globals.redis
 
 freeze(globals)
@@ -231,24 +246,26 @@ end
 
 -- Clears the state of the previous script, which may have been stopped at any point.
 local function reset(keys, arguments)
-  library_proxy.__index, registered = globals, nil
+  library_metatable.__index, registered = globals, nil
   overwrite(globals, "KEYS", keys)
   overwrite(globals, "ARGV", arguments)
 end
 
--- Runs a script. This is a tail call, so that no sandbox function is on the stack below the script.
+-- Runs a script. `xpcall` is called as a tail call, so that no function of this file is on the call stack
+-- below the script.
 local function run(script, keys, arguments)
   reset(keys, arguments)
   return xpcall(script, add_location)
 end
 
--- Runs the code of a library. Returns the functions that it has registered.
+-- Runs the code of a library. Returns `true` and the functions that the code has registered, or `false` and
+-- the error that it has raised.
 local function load_library(code)
   reset()
   local functions = {}
-  library_proxy.__index, registered = load_time_globals, functions
+  library_metatable.__index, registered = load_time_globals, functions
   local ok, raised = pcall(code)
-  library_proxy.__index, registered = globals, nil
+  library_metatable.__index, registered = globals, nil
   return ok, ok and functions or raised
 end
 

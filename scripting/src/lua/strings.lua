@@ -1,8 +1,12 @@
 -- Replaces the functions of the `string` library that use patterns, and `string.rep`.
 --
--- Lua's matcher recurses for each repetition in a pattern, and cannot be interrupted. The Rust matcher gives
--- the same results. Code that calls back into the script stays in Lua, so that the script's errors propagate
--- unchanged.
+-- Lua's own pattern matcher recurses for each repetition in a pattern, so it can overflow the stack, and it
+-- cannot be interrupted. Gyre therefore uses a matcher written in Rust (`src/pattern.rs`), which gives the
+-- same results. The code that calls back into the script, such as `gsub` with a replacement function, is
+-- written in Lua here, so that the script's errors propagate unchanged.
+--
+-- `search` returns the first and the last position of the next match (`first` and `last` below), followed by
+-- its captures. It returns nothing if there is no match.
 
 local host = ...
 
@@ -12,7 +16,8 @@ local raise, search, substitute = host.raise, host.search, host.gsub
 
 string.find, string.match, string.rep = host.find, host.match, host.rep
 
-local function text_of(name, position, value)
+-- Converts `value`, the argument at `position` of the function `name`, to a string, or raises an error.
+local function string_argument(name, position, value)
   if type(value) == "string" then
     return value
   elseif type(value) == "number" then
@@ -22,25 +27,25 @@ local function text_of(name, position, value)
 end
 
 -- The captures of a match, or the whole match if there are none.
-local function captures_of(subject, begin, stop, ...)
-  if not begin then
+local function captures_of(subject, first, last, ...)
+  if not first then
     return nil
   elseif select("#", ...) == 0 then
-    return sub(subject, begin, stop)
+    return sub(subject, first, last)
   end
   return ...
 end
 
 function string.gmatch(subject, pattern)
-  subject, pattern = text_of("gmatch", 1, subject), text_of("gmatch", 2, pattern)
+  subject, pattern = string_argument("gmatch", 1, subject), string_argument("gmatch", 2, pattern)
   local position = 1
-  local function step(begin, stop, ...)
-    if not begin then
+  local function step(first, last, ...)
+    if not first then
       position = #subject + 2
       return nil
     end
-    position = stop < begin and begin + 1 or stop + 1
-    return captures_of(subject, begin, stop, ...)
+    position = last < first and first + 1 or last + 1
+    return captures_of(subject, first, last, ...)
   end
   return function()
     return step(search(subject, pattern, position, false))
@@ -53,35 +58,35 @@ function string.gsub(subject, pattern, replacement, count_max)
   if type(replacement) ~= "table" and type(replacement) ~= "function" then
     return substitute(subject, pattern, replacement, count_max)
   end
-  subject, pattern = text_of("gsub", 1, subject), text_of("gsub", 2, pattern)
+  subject, pattern = string_argument("gsub", 1, subject), string_argument("gsub", 2, pattern)
   count_max = tonumber(count_max) or #subject + 1
   local pieces, position, count = {}, 1, 0
   local is_anchored = sub(pattern, 1, 1) == "^"
   -- Appends the text before a match, and the match's replacement. Returns whether to continue.
-  local function add(begin, stop, ...)
-    if not begin then
+  local function append_match(first, last, ...)
+    if not first then
       return false
     end
-    local whole = sub(subject, begin, stop)
+    local whole = sub(subject, first, last)
     local value
     if type(replacement) == "table" then
-      value = replacement[(captures_of(subject, begin, stop, ...))]
+      value = replacement[(captures_of(subject, first, last, ...))]
     else
-      value = replacement(captures_of(subject, begin, stop, ...))
+      value = replacement(captures_of(subject, first, last, ...))
     end
     if value and type(value) ~= "string" and type(value) ~= "number" then
       raise("invalid replacement value (a " .. type(value) .. ")")
     end
-    pieces[#pieces + 1] = sub(subject, position, begin - 1)
+    pieces[#pieces + 1] = sub(subject, position, first - 1)
     pieces[#pieces + 1] = value or whole
-    count, position = count + 1, stop + 1
-    if stop < begin then
-      pieces[#pieces + 1] = sub(subject, begin, begin)
-      position = begin + 1
+    count, position = count + 1, last + 1
+    if last < first then
+      pieces[#pieces + 1] = sub(subject, first, first)
+      position = first + 1
     end
     return not is_anchored and position <= #subject + 1
   end
-  while count < count_max and add(search(subject, pattern, position, true)) do
+  while count < count_max and append_match(search(subject, pattern, position, true)) do
   end
   pieces[#pieces + 1] = sub(subject, position)
   return concat(pieces), count

@@ -100,6 +100,8 @@ const LIBRARY: &str = "#!lua name=lib
     redis.register_function('change', function() lib.math = math end)
     redis.register_function('globals', function() return KEYS end)";
 
+/// Calls the function `name` of [`LIBRARY`] twice in one interpreter, checks that both calls give the same
+/// result, and returns that result.
 fn call(name: &str) -> Result<Reply, String> {
     let library = ScriptSource::new(LIBRARY.as_bytes());
     let call = ScriptCall {

@@ -1,5 +1,5 @@
-//! Tests of `cjson`, `cmsgpack`, `struct`, `bit` and patterns: results recorded from Redis 7.0.15, and
-//! property tests.
+//! Tests of `cjson`, `cmsgpack`, `struct`, `bit` and string patterns. Some compare with results that were
+//! recorded from Redis 7.0.15, and the others are property tests.
 
 use gyre_protocol::Reply;
 use mlua::Lua;
@@ -73,7 +73,7 @@ fn cjson_settings_are_reset_for_each_script() {
     assert_eq!(next.result, Ok(Reply::text("1.23456")));
 }
 
-/// Lua source for a value that both encoders can round-trip.
+/// Generates Lua expressions whose values both `cjson` and `cmsgpack` can encode and decode without loss.
 fn values() -> impl Strategy<Value = String> {
     let leaf = prop_oneof![
         any::<i32>().prop_map(|number| number.to_string()),
@@ -94,6 +94,8 @@ fn values() -> impl Strategy<Value = String> {
     })
 }
 
+/// The start of a script: it defines the deep comparison `same`, and ends where the expression for `value`
+/// must be appended.
 const DEEP_EQUAL: &str = "
     local function same(a, b)
       if type(a) ~= 'table' or type(b) ~= 'table' then return a == b end

@@ -1,4 +1,5 @@
-//! All memory allocated for a script counts against its limits and against the node's budget.
+//! Tests that all memory allocated for a script counts against the script's limits and against the node's
+//! memory budget.
 
 use std::sync::Arc;
 
@@ -12,14 +13,15 @@ use crate::{
 const MIB: usize = 1 << 20;
 const EXHAUSTED: &str =
     "ERR not enough memory: this node's memory budget for requests in progress is exhausted; retry later";
-/// A string of 512 KiB, and a list that holds it 1,000 times.
+/// Lua code that defines `s`, a string of 512 KiB, and `t`, a list that holds `s` 1,000 times.
 const LARGE: &str = "local s = ('x'):rep(2^19) local t = {} for i = 1, 1000 do t[i] = s end";
 
 fn interpreter_with(budget: &Arc<MemoryBudget>) -> Interpreter {
     Interpreter::new("7.4.0", budget).unwrap()
 }
 
-/// Runs `text`. Each command replies with a different string of 512 KiB.
+/// Runs the script `text` under `budget`. Each command that it calls replies with a different string of 512
+/// KiB.
 fn run_within(budget: &Arc<MemoryBudget>, text: &str) -> ScriptOutput {
     let mut count = 0_u64;
     run(interpreter_with(budget), script(text), |_| {
@@ -58,7 +60,8 @@ fn every_allocation_of_a_script_counts_against_the_budget() {
         "for i = 1, 100 do t[i] = select(2, pcall(function() return _G[i .. s] end)) end",
         "loadstring(('x = {} '):rep(2^19))",
         "error(setmetatable({}, {__index = function() return s:rep(100) end}))",
-        // An error that a script could catch would make its result depend on other requests.
+        // The last two scripts try to catch the memory error. If they could, their results would depend on
+        // how much of the budget other requests are using.
         "pcall(string.rep, s, 100) return 1",
         "coroutine.resume(coroutine.create(function() return table.concat(t) end)) return 1",
     ] {
@@ -94,7 +97,8 @@ fn running_scripts_share_the_budget_and_a_small_one_needs_none_of_it() {
     let budget = MemoryBudget::new(16 * MIB);
     let large_script =
         "local t = {} for i = 1, 20 do t[i] = ('x'):rep(2^19) .. i end redis.call('wait') return #t";
-    // This interpreter's garbage alone exceeds the memory that is exempt from the budget.
+    // A script's first 512 KiB do not count against the budget. This interpreter starts its next script with
+    // more garbage than that.
     let used_interpreter = run_within(&budget, "return #('x'):rep(2^21)").interpreter.unwrap();
     let first = run_until_command(interpreter_with(&budget).begin(script(large_script)));
     assert!(budget.used_bytes() > 9 * MIB);
@@ -117,7 +121,8 @@ fn an_idle_interpreter_keeps_neither_arguments_nor_garbage() {
     let call = ScriptCall { arguments: vec![vec![b'x'; 8 * MIB]], ..script("return #(ARGV[1] .. 'y')") };
     let idle = run(interpreter_with(&budget), call, |_| Reply::Null).interpreter.unwrap();
     assert_eq!(budget.used_bytes(), 0);
-    // A running script reserves the whole heap, so this measures what the interpreter has retained.
+    // A running script reserves memory for the interpreter's whole heap, so the budget's usage now shows how
+    // much the interpreter has retained from the previous script.
     let _running = run_until_command(idle.begin(script("redis.call('wait')")));
     assert!(budget.used_bytes() < MIB, "{}", budget.used_bytes());
 }
@@ -166,7 +171,8 @@ fn more_values_than_the_stack_holds_are_an_error() {
     }
 }
 
-/// Lua interprets a stack index of -10000 as its registry, so no call may pass or return that many values.
+/// `mlua` addresses arguments and results by negative stack indexes, and Lua interprets the index -10000 as
+/// its registry, a table that scripts must not reach. So no call may pass or return 10,000 values.
 #[test]
 fn ten_thousand_values_do_not_reach_the_registry() {
     let spread = format!(

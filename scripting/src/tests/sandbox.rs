@@ -22,7 +22,7 @@ fn globals_and_libraries_are_read_only() {
         "setmetatable(math, nil)",
         "getmetatable(_G).__index = {}",
         "getmetatable(redis).__newindex = nil",
-        // CVE-2025-46818: the metatables of basic types.
+        // CVE-2025-46818: a script changes the metatable of a basic type, which all scripts share.
         "getmetatable('').__index = function() return 1 end",
         "getmetatable('').__add = function() return 1 end",
         "rawset(getmetatable(''), '__add', 1)",
@@ -100,8 +100,9 @@ fn bytecode_is_rejected() {
 
 #[test]
 fn chunk_names_outlive_the_parser() {
-    // CVE-2025-49844: the collector frees the chunk name while the parser still uses it. Gyre ignores the
-    // name that a script passes, and uses a fixed one.
+    // CVE-2025-49844: in unpatched Lua, the garbage collector can free the chunk name (the source name in
+    // error messages) while the parser still uses it. Besides patching that bug, Gyre ignores the name that a
+    // script passes to `loadstring`, and uses a fixed one.
     assert_eq!(
         eval_string("return select(2, loadstring('error', 'a name'))"),
         "user_script:1: '=' expected near '<eof>'"
@@ -118,7 +119,8 @@ fn chunk_names_outlive_the_parser() {
 
 #[test]
 fn unpack_checks_its_range() {
-    // CVE-2025-46817: `to - from + 1` overflows.
+    // CVE-2025-46817: in unpatched Lua, `unpack(list, from, to)` can overflow when it computes the number of
+    // results, `to - from + 1`.
     for range in [
         "0, 2147483647",
         "-2147483648, 2147483647",
@@ -132,7 +134,8 @@ fn unpack_checks_its_range() {
         let message = eval_error(&format!("return unpack({{}}, {range})"));
         assert_eq!(message, "ERR user_script:1: too many results to unpack", "{range}");
     }
-    // The default end of the range is the table's length. These keys lead Lua's binary search to nearly 2^31.
+    // The default end of the range is the table's length, which Lua finds by a binary search over the integer
+    // keys. The following keys are chosen so that the search returns a length of nearly 2^31.
     let first = (1_u32 << 13) - 1;
     let mut keys: Vec<u32> = (0..18).map(|shift| first << shift).collect();
     let (mut low, high) = (first << 17, first << 18);
@@ -156,7 +159,7 @@ fn unpack_checks_its_range() {
 
 #[test]
 fn a_script_larger_than_16_mib_is_rejected() {
-    // CVE-2025-46819: the lexer counts in 32 bits.
+    // CVE-2025-46819: the 32-bit counters in Lua's lexer can overflow on a very large script.
     let long = format!("return '{}'", "x".repeat(16 << 20));
     assert!(eval_error(&long).ends_with("script too large"));
     assert_eq!(eval_string("return select(2, loadstring(('x'):rep(2^24 + 1)))"), "script too large");

@@ -1,12 +1,12 @@
-//! Every operation that can run long pauses, and can be stopped. The tests count pauses, and never read a
-//! clock.
+//! Tests that a script pauses, and can be stopped, during every operation that can take a long time. The
+//! tests count pauses, and never read a clock.
 
 use gyre_protocol::Reply;
 
 use crate::testing::{interpreter, script};
 use crate::{ScriptCall, ScriptExecution, ScriptInput, ScriptStep};
 
-/// Values for the operations below. `redis.call` marks the end of the setup.
+/// Lua code that creates the large values on which `expensive_single_operations_pause` operates.
 const SETUP: &str = "
     local s, zeros, digits = ('x'):rep(2^22), ('\\0'):rep(2^22), ('1'):rep(2^22)
     local other, open, json = s .. 'y', ('('):rep(2^22), '\"' .. s .. '\"'
@@ -15,7 +15,7 @@ const SETUP: &str = "
     local few = {} for i = 1, 7000 do few[i] = i end
 ";
 
-/// Runs `call` up to its first command.
+/// Runs `call` up to its first `redis.call`, with which the scripts in this file mark the end of their setup.
 fn after_setup(call: ScriptCall) -> ScriptExecution {
     let mut running = interpreter().begin(call);
     loop {
@@ -76,7 +76,7 @@ fn expensive_single_operations_pause() {
         "loadstring(s)",
         "pcall(error, s)",
     ];
-    // Use one script for all operations, because the setup takes longer than they do.
+    // Run all operations in one script, because `SETUP` takes longer than the operations themselves.
     let loops =
         operations.map(|operation| format!("while redis.call('again') do {operation} end\n")).concat();
     let mut running = after_setup(script(&format!("{SETUP} {loops} redis.call('end')")));
@@ -112,7 +112,8 @@ fn a_single_call_that_would_run_for_hours_can_be_stopped_in_any_context() {
         "local s, t = ('0'):rep(2^20), {} for i = 1, 7000 do t[i] = s end math.max(unpack(t))",
         "local s, t = ('0'):rep(2^20), {} for i = 1, 7000 do t[i] = s end string.char(unpack(t))",
         "loadstring('return x' .. (' or x'):rep(60000))",
-        // Each coroutine ends before a counter of its own instructions would expire.
+        // Each of these coroutines runs only a few instructions. If instructions were counted per coroutine,
+        // this script would never pause.
         "local function f(n) if n > 0 then for _ = 1, 9 do coroutine.wrap(f)(n - 1) end end end f(50)",
     ];
     let call_sites = [
@@ -145,7 +146,8 @@ fn a_single_call_that_would_run_for_hours_can_be_stopped_in_any_context() {
 
 #[test]
 fn lookups_in_a_table_of_colliding_keys_pause() {
-    // A number's hash is the sum of its two 32-bit halves.
+    // Lua hashes a number by adding its two 32-bit halves, so all numbers that `key` returns have the same
+    // hash.
     let text = "
         local function key(i) return (struct.unpack('<d', struct.pack('<I4I4', 2^20 - i, 2^30 + i))) end
         local t = {} for i = 1, 3000 do t[key(i)] = true end

@@ -1,5 +1,5 @@
-//! The authorization check that every entry point uses: RESP, HTTP, transactions, scripts and blocked
-//! commands.
+//! The authorization check for all commands, whether they come from a RESP connection, an HTTP request, a
+//! transaction or a script, or are resumed after blocking.
 
 use gyre_protocol::Args;
 
@@ -31,6 +31,7 @@ impl CommandOrigin {
 /// A request that the rules of its user do not permit.
 #[derive(Debug)]
 pub struct Denial {
+    /// The part of the request that is not permitted.
     pub denied: Denied,
     /// The explanation for the client, without an error code.
     pub message: String,
@@ -46,8 +47,8 @@ impl Denial {
 /// Checks whether `user` may run `command` with `args`.
 ///
 /// # Errors
-/// Returns a [`Denial`] if the user lacks a permission. The denial is recorded in `log`, with the description
-/// that `client` returns.
+/// Returns a [`Denial`] if the user lacks a permission. The denial is recorded in `log`, together with the
+/// description of the client that `describe_client` returns.
 pub fn authorize(
     node: &Node,
     log: &AclLog,

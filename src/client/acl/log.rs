@@ -10,29 +10,31 @@ use parking_lot::Mutex;
 use super::{CommandOrigin, Denied, User};
 use crate::client::table::Command;
 
-/// Equal violations share one entry if they occur within this many milliseconds.
+/// A violation is counted in the entry of an equal violation if that one last occurred at most this many
+/// milliseconds ago. Violations are equal if they differ at most in the client.
 const GROUPING_WINDOW_MS: u64 = 60_000;
 /// Only this many of the newest entries are searched for an equal violation.
 const GROUPING_ENTRIES_MAX: usize = 10;
-/// Longer keys, channels and user names are truncated in an entry.
+/// In a log entry, keys, channels and user names are truncated to this many bytes.
 const NAME_BYTES_MAX: usize = 1_024;
 
 /// A rejected request or login, and the user that attempted it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AclViolation {
-    /// `command`, `key`, `channel` or `auth`.
+    /// The kind of violation, as `ACL LOG` shows it: `command`, `key`, `channel` or `auth`.
     pub reason: &'static str,
     pub origin: CommandOrigin,
-    /// The command, key or channel.
+    /// The name of the command, key or channel that was denied.
     pub object: Vec<u8>,
     pub user: Vec<u8>,
-    /// The client that caused the latest occurrence, as `CLIENT LIST` shows it; empty if it is connected to
-    /// another node.
+    /// The client that caused the latest occurrence, as `CLIENT LIST` shows it. Empty if the client is
+    /// connected to another node, which has forwarded the request to this one.
     pub client: Vec<u8>,
 }
 
 impl AclViolation {
-    /// The violation for a request `args` of `command` that `user` may not run.
+    /// Creates the violation for a request that `user` may not run. `args` is the request, `command` is its
+    /// command, and `denied` is the part that is not permitted.
     pub fn denied(
         origin: CommandOrigin,
         user: &User,
@@ -47,8 +49,8 @@ impl AclViolation {
         AclViolation { reason, origin, object: truncated(object), user: truncated(&user.name), client }
     }
 
-    /// The violation for a `command` that gave the wrong password for `user`, or named an unknown or disabled
-    /// user.
+    /// Creates the violation for a failed login by `command` (`AUTH` or `HELLO`): the password for `user` was
+    /// wrong, or the user is unknown or disabled.
     pub fn failed_login(origin: CommandOrigin, command: &[u8], user: &[u8], client: Vec<u8>) -> AclViolation {
         AclViolation { reason: "auth", origin, object: truncated(command), user: truncated(user), client }
     }
@@ -64,7 +66,9 @@ pub struct AclLogEntry {
     pub id: u64,
     pub count: u64,
     pub violation: AclViolation,
+    /// The time of the first occurrence.
     pub first: UnixMillis,
+    /// The time of the latest occurrence.
     pub last: UnixMillis,
 }
 

@@ -1,8 +1,9 @@
-//! Access control lists: users and their permissions, this node's copy of them, and the log of denied
-//! requests.
+//! Access control lists (ACLs): the users and their permissions, this node's copy of the users, and the log
+//! of denied requests.
 //!
-//! [`User`] and [`Selector`](selector::Selector) only hold and evaluate rules. [`Users`] loads them from a
-//! replicated key that no client can access, so all nodes apply the same rules.
+//! [`User`] and [`Selector`](selector::Selector) only hold and evaluate rules. The users are stored in a
+//! replicated key that no client can access, so all nodes apply the same rules. [`Users`] is this node's copy
+//! of that key.
 
 mod authorize;
 pub mod log;
@@ -21,12 +22,14 @@ pub use users::Users;
 /// Why a rule of `ACL SETUSER` is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleError {
+    /// The rule names a command or category that does not exist.
     Unknown,
     Syntax,
     PatternAfterAllKeys,
     PatternAfterAllChannels,
     NoSuchPassword,
     InvalidPasswordHash,
+    /// The rule restricts the first argument of a subcommand, as in `+config|get|name`.
     ArgumentOfSubcommand,
 }
 

@@ -1,11 +1,13 @@
 //! Keeps a node's copy of the [users](super::users) up to date.
 //!
-//! Each node reads the users at STRICT QUORUM once a second, and at once when a peer reports a change. It
-//! persists its copy, and uses it after a restart until the replicas are reachable.
+//! The users are stored in one replicated key. Each node reads that key with a strict quorum once a second,
+//! and immediately when a peer reports a change. The node persists its copy, and after a restart uses the
+//! persisted copy until the key's replicas are reachable.
 //!
-//! An empty read means "everything is permitted", but it is also what replicas return after losing their
-//! disks. So a read never replaces the copy: the two are merged like any two versions of a record, and rows
-//! that the replicas lack are written back. A node without a copy first asks the other members for theirs.
+//! If the key is empty, only the user `default` exists, and everyone may do everything. But the key also
+//! appears empty after its replicas have lost their disks. So the result of a read never replaces the node's
+//! copy: the two are merged like any two versions of a record, and rows that the replicas lack are written
+//! back to them. A node that has no copy yet first asks the other members for their copies.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -29,15 +31,16 @@ use crate::worker::tick::blocking;
 
 /// The interval at which a node checks for changes that it was not notified of.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval until the first refresh has succeeded.
+/// The interval between attempts as long as no refresh has succeeded since startup.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// A fallback may not have the users, so only the key's own replicas are read.
+/// The consistency level at which the users are read. It is strict, so that only the key's own replicas are
+/// read: a fallback might not have the users.
 const LEVEL: Level = Level::strict(Consistency::Quorum);
 
 /// Installs the copy that `node` persisted before it stopped, if there is one.
 ///
 /// # Errors
-/// The store cannot be read, or the copy is corrupt.
+/// Fails if the store cannot be read, or if the copy is corrupt.
 pub fn load_persisted(node: &Node, users: &Users) -> Result<(), StartupError> {
     if let Some(bytes) = node.store.meta_get(META_USERS)? {
         let message =
@@ -60,8 +63,8 @@ pub async fn run(worker: Rc<Worker>, shared: Arc<SharedState>) {
     }
 }
 
-/// Reads the users, and returns once they apply to all connections of this node. Returns `false`, and changes
-/// nothing, if too few nodes replied.
+/// Reads the users from their replicas, and returns `true` once the result has been applied to all
+/// connections of this node. Returns `false`, and changes nothing, if too few nodes replied.
 pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     let node = worker.node();
     if !node.is_bootstrapped() {
@@ -87,7 +90,7 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     }
     node.has_users.store(true, Ordering::Relaxed);
     if !entries(&merged).eq(entries(&read)) && merged.rows(key).next().is_some() {
-        // If this fails, the next refresh repeats it.
+        // Write the rows that the replicas lack back to them. If that fails, the next refresh tries again.
         let written =
             worker.execute(|core, shell, now, tag| core.restore(shell, now, tag, key, merged)).await;
         if let Outcome::Written(_) = written {
@@ -99,8 +102,9 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     true
 }
 
-/// The union of an `earlier` copy and the record that was `read`. Tombstones older than `purged_before` are
-/// dropped if the replicas no longer have them, so that deleted users do not accumulate.
+/// Merges an `earlier` copy of the users with the record that was `read` from the replicas. If the only rows
+/// that `read` lacks are tombstones older than `purged_before`, the result is `read` itself. That drops those
+/// tombstones, so that the tombstones of deleted users do not accumulate in the copy.
 fn merge(earlier: &Record, read: &Record, purged_before: Hlc) -> Record {
     let (merged, key) = (earlier.merge(read), KeyRef::new(USERS_DB, USERS_KEY));
     let is_complete = entries(&merged).eq(entries(read))
@@ -111,6 +115,7 @@ fn merge(earlier: &Record, read: &Record, purged_before: Hlc) -> Record {
 /// Another member's reply to a request for its copy of the users.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerCopy {
+    /// The member's copy.
     Known(Record),
     /// The member has no copy either.
     Unknown,
@@ -118,11 +123,11 @@ pub enum PeerCopy {
     NoReply,
 }
 
-/// The union of the `copies` of all other members, for a node that has no copy. `read` is the record that it
-/// read from the replicas.
+/// Merges the `copies` of all other members, for a node that has no copy of its own. `read` is the record
+/// that the node has just read from the replicas.
 ///
-/// Returns `None` if no user was found anywhere but a member did not reply. In that case, a new cluster is
-/// indistinguishable from one whose replicas have lost the users.
+/// Returns `None` if `read` contains no users, no member has sent a copy, and at least one member did not
+/// reply. In that case, a new cluster is indistinguishable from one whose replicas have lost the users.
 fn combine_copies(copies: &[PeerCopy], read: &Record) -> Option<Record> {
     let known = copies.iter().filter_map(|copy| match copy {
         PeerCopy::Known(record) => Some(record.clone()),
@@ -143,6 +148,8 @@ async fn notify_workers(worker: &Rc<Worker>) {
     let (done, mut all_done) = tokio::sync::mpsc::unbounded_channel::<()>();
     worker.node().on_every_worker(move |worker| {
         worker.clients().users_changed(worker);
+        // Each worker's closure owns a clone of the sender `done`. The channel closes when the last closure
+        // has run and is dropped, which ends the loop below.
         let _keep_alive = &done;
     });
     while all_done.recv().await.is_some() {}

@@ -1,4 +1,5 @@
-//! ACL selectors, with the rules of Redis 7.2: which commands a user may run, and on which keys and channels.
+//! ACL selectors, which follow the rules of Redis 7.2. A *selector* is a set of permissions: the commands
+//! that a user may run, and the keys and channels on which it may run them.
 
 use gyre_collections::glob;
 use gyre_protocol::Args;
@@ -45,8 +46,8 @@ pub(super) const UNSUPPORTED_COMMANDS: &[&str] = &[
     "sync",
 ];
 
-/// A set of permissions. A request is allowed if a single selector of its user permits its command and all of
-/// its keys and channels.
+/// A set of permissions. A user may have several selectors. A request is allowed if a single one of them
+/// permits the request's command and all of the request's keys and channels.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
     /// Whether each command is permitted, by its [index](Command::index).
@@ -73,8 +74,12 @@ struct KeyPattern {
     pattern: Vec<u8>,
 }
 
-/// Why a request is denied. If selectors give different reasons, the greatest is reported, so a user that may
-/// run the command is told about the key. The number is the index of the argument.
+/// The part of a request that is not permitted. The number in `Key` and `Channel` is the index of the
+/// argument.
+///
+/// If a user's selectors deny a request for different reasons, the greatest value in the derived order is
+/// reported. For example, if one selector denies the command and another denies only a key, the error is
+/// about the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Denied {
     Command,
@@ -127,7 +132,8 @@ impl Selector {
             }
             [b'%', rest @ ..] => self.add_keys(KeyPattern::parse(rest)?)?,
             [b'&', channel @ ..] => self.add_channels(channel)?,
-            // The stored form separates rules by whitespace, so `+select|1 +@all` would become two rules.
+            // When a user is stored, its rules are separated by whitespace. So the single rule
+            // `+select|1 +@all` would be read back as two rules, the second of which permits every command.
             [b'+' | b'-', name @ ..] if has_spaces(name) => return Err(RuleError::Syntax),
             [sign @ (b'+' | b'-'), name @ ..] => {
                 let name = String::from_utf8_lossy(name).to_ascii_lowercase();
@@ -139,8 +145,9 @@ impl Selector {
         Ok(())
     }
 
-    /// Applies a stored rule, which another version of Gyre may have accepted. Unlike [`Selector::apply`],
-    /// keeps a rule that names an unknown command or category.
+    /// Applies a stored rule, which another version of Gyre may have written. Unlike [`Selector::apply`],
+    /// this accepts a rule that names an unknown command or category. Such a rule has no effect in this
+    /// version, but stays in the list of rules.
     pub fn apply_stored(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match (self.apply(rule), rule) {
             (Err(RuleError::Unknown), [sign, name @ ..]) => {
@@ -341,7 +348,8 @@ impl KeyPattern {
     }
 }
 
-/// Which arguments are channels, and whether they are patterns. Unsubscribing needs no permission.
+/// The indexes of the arguments of `command` that are channels, and whether they are patterns. The range is
+/// empty for the commands that unsubscribe, because unsubscribing needs no permission.
 fn channels_of(command: &Command, arguments: usize) -> (std::ops::Range<usize>, bool) {
     match command.name {
         "publish" | "spublish" => (1..2, false),
@@ -351,7 +359,8 @@ fn channels_of(command: &Command, arguments: usize) -> (std::ops::Range<usize>, 
     }
 }
 
-/// Whether a name or pattern contains a NUL or whitespace, which separates rules.
+/// Whether a name or pattern contains whitespace or a NUL byte. Neither is allowed, as in Redis: whitespace
+/// separates one rule from the next.
 pub fn has_spaces(text: &[u8]) -> bool {
     text.iter().any(|byte| *byte == 0 || byte.is_ascii_whitespace() || *byte == 0x0b)
 }

@@ -1,5 +1,6 @@
-//! Tests of ACL rules. The expected values come from a real redis-server, except for the descriptions of
-//! command rules, which follow Redis 7.2 in keeping the rules as they were written.
+//! Tests of ACL rules. The expected values were recorded from a real `redis-server`. The exception is how
+//! command rules are listed (as in `ACL LIST`): the tests expect the behavior of Redis 7.2, which lists the
+//! rules as they were written.
 
 use gyre_protocol::OwnedArgs;
 
@@ -163,7 +164,8 @@ fn key_permissions_follow_the_access_that_a_command_needs() {
         "xread STREAMS read1 read2 0 0",
         "spublish any m",
     ] {
-        // A shard channel is not checked as a key, but this user has no channel permissions.
+        // The channel of `SPUBLISH` is not checked against the key patterns. The request is denied only
+        // because this user has no channel permissions.
         let permitted = if request.starts_with("spublish") { Err(Denied::Channel(1)) } else { Ok(()) };
         assert_eq!(check(&subject, request), permitted, "{request}");
     }
@@ -231,7 +233,8 @@ fn a_user_round_trips_through_encoding() {
         let subject = user(rules);
         assert_eq!(User::decode(b"u", &subject.encode()), subject, "{rules}");
     }
-    // Rules that a later version has written, or that are corrupt.
+    // Decode stored rules that this version does not know, because a later version of Gyre wrote them or
+    // because they are corrupt.
     let other = User::decode(
         b"u",
         b"\0\0\0\0\0\0\0\0on nopass ~* +@all -newcommand -@new +config|new foo -get\n~* -@all +new +get\n",

@@ -14,8 +14,9 @@ use crate::client::table::Command;
 /// The name of the user for clients that do not give a user name.
 pub const DEFAULT_USER_NAME: &[u8] = b"default";
 
-/// Identifies a user from its creation to its deletion. A user that is created again under the same name has
-/// another ID, so connections and commands of the deleted user do not inherit its permissions.
+/// Identifies a user from its creation to its deletion. A user that is created again under the same name gets
+/// a different ID, so the connections and running commands of the deleted user do not gain the new user's
+/// permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct UserId(pub u64);
 
@@ -35,7 +36,7 @@ pub struct User {
     pub is_enabled: bool,
     /// Whether any password is accepted (`nopass`).
     has_no_password: bool,
-    /// `sanitize-payload` or `skip-sanitize-payload`. In Redis this controls how RESTORE validates values.
+    /// `sanitize-payload` or `skip-sanitize-payload`. In Redis this controls how `RESTORE` validates values.
     /// Gyre only stores and reports it.
     sanitize_flag: &'static str,
     /// SHA-256 of each password, in hexadecimal digits.
@@ -47,7 +48,8 @@ pub struct User {
 }
 
 impl User {
-    /// The user that `ACL SETUSER` starts from if there is none of this name.
+    /// The initial state of the user `name`, to which `ACL SETUSER` applies its rules if no such user is
+    /// stored yet. Every user except `default` gets a new random ID.
     pub fn create(name: &[u8]) -> User {
         match name {
             DEFAULT_USER_NAME => User::clone(&User::default_user()),
@@ -55,12 +57,12 @@ impl User {
         }
     }
 
-    /// The same user, disabled and without passwords and permissions.
+    /// A user with the same ID and name, but disabled, and with no passwords and no permissions.
     pub fn without_rules(&self) -> User {
         User { id: self.id, ..User::new(&self.name) }
     }
 
-    /// A user without an ID, disabled and without passwords and permissions.
+    /// A disabled user with no ID, no passwords and no permissions.
     pub fn new(name: &[u8]) -> User {
         User {
             id: UserId::NONE,
@@ -187,8 +189,8 @@ impl User {
         Err(denied)
     }
 
-    /// Redis's error message for a denied request of `command`. It does not name the key, because a script
-    /// may have derived the name from data that the user may not read.
+    /// Redis's error message for a denied request of `command`. The message does not name the key, because a
+    /// script may have derived the key's name from data that the user may not read.
     pub fn explain(&self, command: &Command, denied: Denied) -> String {
         match denied {
             Denied::Command => {
@@ -203,7 +205,8 @@ impl User {
         }
     }
 
-    /// Whether a single selector permits both this request and reading all keys.
+    /// Whether a single selector permits both running `command` with `args` and reading all keys. Commands
+    /// that read keys which their arguments do not name, such as `SORT` with `BY`, need this permission.
     pub fn may_read_all(&self, command: &Command, args: Args<'_>) -> bool {
         self.all_selectors()
             .any(|selector| selector.reads_all_keys() && selector.check(command, args).is_ok())
@@ -250,14 +253,15 @@ impl User {
         join([self.describe_root()].into_iter().chain(selectors))
     }
 
-    /// The stored form: the ID in 8 bytes, big-endian, then a line of the user's own rules and one for each
-    /// selector.
+    /// Encodes the user for storage: the ID as 8 big-endian bytes, then one line with the flags, the
+    /// passwords and the rules of the root selector, and then one line for each additional selector.
     pub fn encode(&self) -> Vec<u8> {
         let lines = [self.describe_root()].into_iter().chain(self.selectors.iter().map(Selector::describe));
         [&self.id.0.to_be_bytes()[..], &lines.collect::<Vec<_>>().join(&b'\n')].concat()
     }
 
-    /// Reads the result of [`User::encode`]. A rule that this version does not know permits nothing.
+    /// Reads the result of [`User::encode`]. A rule that this version of Gyre does not know has no effect on
+    /// the permissions.
     pub fn decode(name: &[u8], bytes: &[u8]) -> User {
         let Some((id, rules)) = bytes.split_first_chunk() else { return User::new(name) };
         let mut user = User { id: UserId(u64::from_be_bytes(*id)), ..User::new(name) };

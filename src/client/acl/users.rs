@@ -1,8 +1,8 @@
-//! The ACL users as this node knows them.
+//! This node's copy of the ACL users.
 //!
-//! Users are the fields of one replicated hash in a database that no client can select. This module holds a
-//! node's copy of that hash; [`super::refresh`] keeps it up to date. Until the node has a copy, no user
-//! exists, not even `default`, so authentication fails closed.
+//! The users are stored as the fields of one replicated hash, in a database that no client can select. This
+//! module holds a node's copy of that hash, and [`super::refresh`] keeps the copy up to date. Until the node
+//! has a copy, no user exists, not even `default`, so every login fails.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,9 +16,10 @@ use super::user::{DEFAULT_USER_NAME, User, UserId};
 use crate::client::scripts::FUNCTIONS_DB;
 use crate::config::Config;
 
-/// The database of the users. It also holds the functions, and is never flushed as a whole.
+/// The internal database that holds the users. It also holds the function libraries (`FUNCTION LOAD`), and is
+/// never flushed as a whole.
 pub const USERS_DB: u8 = FUNCTIONS_DB;
-/// The hash that maps each user name to the result of [`User::encode`].
+/// The key of the hash that maps each user name to the result of [`User::encode`].
 pub const USERS_KEY: &[u8] = b"users";
 
 /// Whether this is the key that holds the users.
@@ -26,7 +27,7 @@ pub fn is_users_key(db: u8, key: &[u8]) -> bool {
     (db, key) == (USERS_DB, USERS_KEY)
 }
 
-/// The names and encoded users in `record`, a record of the key [`USERS`].
+/// The name and the encoded form of each user in `record`, which is a record of the key [`USERS_KEY`].
 pub fn entries(record: &Record) -> impl Iterator<Item = (&[u8], &[u8])> {
     let elements = record.elements().into_iter().flat_map(|all| all.iter(ElementKind::Hash, 0));
     elements.map(|element| (element.name(), element.value()))
@@ -58,7 +59,8 @@ impl Users {
         self.snapshot.store(Some(Arc::new(Snapshot { record, by_name, by_id })));
     }
 
-    /// The record that was installed last; `None` if this node has never known the users.
+    /// The record that was last passed to [`Users::install`]; `None` if this node has no copy of the users
+    /// yet.
     pub fn record(&self) -> Option<Record> {
         self.snapshot.load().as_ref().map(|snapshot| snapshot.record.clone())
     }
@@ -78,8 +80,8 @@ impl Users {
         self.snapshot.load().as_ref().is_some_and(|snapshot| snapshot.by_id.contains_key(&id))
     }
 
-    /// The current rules of the user `id`, or `None` if they permit everything. A deleted user has no
-    /// permissions.
+    /// The current state of the user `id`, against which requests must be checked, or `None` if the user may
+    /// do everything. For a user that no longer exists, returns a placeholder without any permissions.
     pub fn restrictions(&self, id: UserId) -> Option<Arc<User>> {
         match self.snapshot.load().as_ref().and_then(|snapshot| snapshot.by_id.get(&id)) {
             Some(user) if user.is_unrestricted() => None,
@@ -95,7 +97,7 @@ impl Users {
         users.map(|user| with_requirepass(user, config)).collect()
     }
 
-    /// The user `name`, as [`Users::all`] lists it.
+    /// The user `name`. Unlike in [`Users::get`], `requirepass` appears as a password of `default`.
     pub fn find(&self, name: &[u8], config: &Config) -> Option<Arc<User>> {
         self.get(name).map(|user| with_requirepass(&user, config))
     }
@@ -113,7 +115,8 @@ impl Users {
     }
 }
 
-/// `user` with `requirepass` as an additional password, if it is `default` and that setting is not empty.
+/// If `user` is `default` and the `requirepass` setting is not empty, returns a copy that has `requirepass`
+/// as an additional password. Otherwise returns `user` unchanged.
 fn with_requirepass(user: &Arc<User>, config: &Config) -> Arc<User> {
     if user.name != DEFAULT_USER_NAME || config.requirepass.is_empty() {
         return Arc::clone(user);

@@ -27,13 +27,14 @@ const INVALID_BITS: CommandError = CommandError::text(
     "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
 );
 
-/// Whether the request `args` changes the users.
+/// Whether the request `args` changes the ACL users.
 pub fn changes_users(args: &Arguments) -> bool {
     is(args.get(0), "acl") && (is(args.get(1), "setuser") || is(args.get(1), "deluser"))
 }
 
-/// The context for a transaction that changes the users. Its levels are at least STRICT QUORUM, whatever the
-/// connection has chosen: nodes read the users from a majority of their replicas.
+/// The context for a transaction that changes the users. It uses strict quorums and at least the level
+/// QUORUM, whatever the connection has chosen. Nodes load the users from a majority of the replicas of the
+/// key that stores them, so they could miss a change that was written to fewer replicas.
 pub fn with_majority(cx: &CommandContext) -> CommandContext {
     let Levels { read, write, .. } = cx.levels();
     let (read, write) = (read.max(Consistency::Quorum), write.max(Consistency::Quorum));
@@ -49,7 +50,8 @@ pub async fn setuser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if cx.transaction().is_none() {
         return Ok(as_transaction(cx, args).await);
     }
-    // The replicas may have lost rows that this node's copy still has.
+    // Merge the result of the read with this node's in-memory copy of the users, because the replicas may
+    // have lost rows that the copy still has.
     let read = cx.read(USERS_DB, USERS_KEY).await?;
     let merged = cx.shared().users.record().unwrap_or_default().merge(&read);
     let stored = entries(&merged).find(|(stored, _)| *stored == name);
@@ -59,7 +61,7 @@ pub async fn setuser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// `ACL DELUSER name …`: returns the number of deleted users. Their connections are closed.
+/// `ACL DELUSER name …`: returns the number of deleted users. The connections of those users are closed.
 pub async fn deluser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if args.from(2).any(|name| name == DEFAULT_USER_NAME) {
         return Err(CommandError::text("ERR The 'default' user cannot be removed"));
@@ -71,6 +73,7 @@ pub async fn deluser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     collections::write_in_db(cx, USERS_DB, USERS_KEY, b"hdel", &names).await.map(collections::reply)
 }
 
+/// Submits the command `args` as a transaction, in which its handler is called again.
 async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
     let cx = &with_majority(cx);
     Rc::new(TransactionRequest::for_command(cx, Resp::Two, args.clone())).submit(cx).await

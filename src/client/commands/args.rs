@@ -15,7 +15,8 @@ pub fn is(argument: &[u8], keyword: &str) -> bool {
     argument.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
-/// Parses one of two keywords, such as `ON` or `OFF`: `yes` gives `true` and `no` gives `false`.
+/// Parses one of two keywords, such as `ON` or `OFF`. Returns `true` for `true_keyword` and `false` for
+/// `false_keyword`.
 pub fn parse_switch(argument: &[u8], yes: &str, no: &str) -> Result<bool, CommandError> {
     match () {
         () if is(argument, yes) => Ok(true),
@@ -39,7 +40,8 @@ pub fn number(value: u64) -> Reply {
     Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
-/// `argument` for use in an error message: truncated, and with invalid UTF-8 replaced.
+/// Converts `argument` to text for an error message: truncates it to [`ECHO_BYTES_MAX`] bytes, and replaces
+/// invalid UTF-8.
 pub fn printable(argument: &[u8]) -> String {
     printable_prefix(argument, ECHO_BYTES_MAX)
 }
@@ -56,7 +58,8 @@ pub fn text_error(text: String) -> CommandError {
     CommandError::Text(Cow::Owned(text))
 }
 
-/// The error for too many optional arguments to the subcommand `name` of the command `container`.
+/// The error for too many optional arguments to the subcommand `name` of the command `container`. For
+/// `ACL LOG`, `container` is `ACL` and `name` is `LOG`.
 pub fn too_many_options(container: &[u8], name: &[u8]) -> CommandError {
     let (container, name) = (printable(container).to_ascii_uppercase(), printable(name));
     text_error(format!(
@@ -64,8 +67,8 @@ pub fn too_many_options(container: &[u8], name: &[u8]) -> CommandError {
     ))
 }
 
-/// The maximum length of a client's name, library name or library version. Logs and `CLIENT LIST` include
-/// them.
+/// The maximum length of a client's name, library name or library version. The length is limited because logs
+/// and `CLIENT LIST` include these strings.
 const CLIENT_NAME_BYTES_MAX: usize = 4 << 10;
 
 /// Checks the length of a client's name, library name or library version.

@@ -1,4 +1,4 @@
-//! BITFIELD and BITFIELD_RO.
+//! `BITFIELD` and `BITFIELD_RO`, which treat a string as an array of integers of arbitrary bit widths.
 
 use std::collections::BTreeSet;
 
@@ -33,10 +33,11 @@ pub async fn bitfield(cx: &CommandContext, args: &Arguments) -> CommandResult {
     rmw(cx, args.get(1), Rmw::BitField { steps: &bytes }).await
 }
 
-/// The memory that it takes to rewrite the chunks that `steps` touch, in bytes, as a [`Footprint`] counts
-/// values.
+/// The number of bytes that executing `steps` counts against the memory budget. A string is edited in chunks
+/// of [`CHUNK_BYTES`], and every chunk that a step touches is rewritten in full.
 fn touched_bytes(steps: &[BitStep]) -> usize {
-    /// A chunk is copied into the edit buffer, the row and the record.
+    /// A rewritten chunk is in memory three times: in the buffer in which it is edited, in the new row, and
+    /// in the key's record.
     const COPIES: usize = 3;
     let chunk = |bit: u64| bit / 8 / CHUNK_BYTES as u64;
     let ends =

@@ -1,4 +1,4 @@
-//! Calculations on strings as arrays of bits: BITCOUNT, BITPOS, BITOP, and the ranges they take.
+//! Calculations on strings as arrays of bits: `BITCOUNT`, `BITPOS`, `BITOP`, and the ranges they take.
 //!
 //! Bit 0 is the most significant bit of the first byte.
 
@@ -33,7 +33,8 @@ impl BitRange {
         Some(BitRange { start: start * scale, end: end * scale })
     }
 
-    /// Returns the bytes that the range touches, and the same bit range relative to the first of them.
+    /// Returns the indexes of the bytes that the range touches, and the same bit range counted from the start
+    /// of the first of those bytes.
     pub fn split_byte_range(self) -> (Range<usize>, BitRange) {
         let bytes = self.start / 8..self.end.div_ceil(8);
         let skipped_bits = bytes.start * 8;
@@ -41,9 +42,9 @@ impl BitRange {
     }
 }
 
-/// Whether both offsets are negative and `start` is after `end`. GETRANGE and BITCOUNT treat such a range as
-/// empty. BITPOS does not: if both offsets lie before the start of the string, it searches the first byte or
-/// bit.
+/// Whether both offsets are negative and `start` is after `end`. `GETRANGE` and `BITCOUNT` treat such a range
+/// as empty. `BITPOS` does not: if both offsets lie before the start of the string, it searches the first
+/// byte or bit.
 pub fn is_backward(start: i64, end: i64) -> bool {
     start < 0 && end < 0 && start > end
 }
@@ -95,10 +96,12 @@ pub fn position(bytes: &[u8], range: BitRange, bit: bool) -> Option<u64> {
         .or_else(|| tail.and_then(|(byte, mask)| find_in_byte(body_from + body.len(), byte, mask)))
 }
 
-/// A byte that is only partly within a range, and the mask of the bits that are.
+/// A byte that is only partly within a range, and a mask of its bits that are within the range. `None` if
+/// there is no such byte.
 type PartialByte = Option<(u8, u8)>;
 
-/// The range as a partial first byte, whole bytes, and a partial last byte.
+/// Splits the bits of `bytes` that are in `range` into a partial first byte, whole bytes, and a partial last
+/// byte.
 fn split_range(bytes: &[u8], range: BitRange) -> (PartialByte, &[u8], PartialByte) {
     let at = |index: usize| bytes.get(index).copied().unwrap_or_default();
     let (first, last) = (range.start / 8, range.end / 8);
@@ -117,7 +120,7 @@ fn masked_ones((byte, mask): (u8, u8)) -> u64 {
     u64::from((byte & mask).count_ones())
 }
 
-/// The operation of a BITOP.
+/// The operation of a `BITOP`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BitOperation {
     And,
@@ -141,11 +144,12 @@ impl BitOperation {
     }
 }
 
-/// The result of a BITOP, built from one source at a time. Shorter sources are padded with zeros.
+/// The result of a `BITOP`, built from one source at a time. Shorter sources are padded with zeros.
 pub struct BitopAccumulator {
     operation: BitOperation,
     bytes: Vec<u8>,
-    /// All bytes from here on are zero because of an AND, so later sources skip them.
+    /// Used only by AND: the length of the shortest source so far. All bytes from this index on are already
+    /// zero, so they need not be cleared again for later sources.
     end: usize,
 }
 
@@ -156,7 +160,7 @@ impl BitopAccumulator {
         BitopAccumulator { operation, bytes: vec![identity; length], end: length }
     }
 
-    /// Combines the result with `source`, which was named `times` times.
+    /// Combines the result with `source`, whose key occurs `times` times in the command's arguments.
     pub fn add(&mut self, source: &[u8], times: usize) {
         let pairs = self.bytes.iter_mut().zip(source);
         match self.operation {

@@ -1,4 +1,4 @@
-//! Bit commands: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP.
+//! Bit commands: `SETBIT`, `GETBIT`, `BITCOUNT`, `BITPOS`, `BITOP`.
 
 use gyre_cluster::rmw::{ExpiryChange, Rmw, SetCondition};
 use gyre_protocol::Reply;
@@ -18,7 +18,8 @@ const BAD_BIT_ARGUMENT: CommandError = CommandError::text("ERR The bit argument 
 const NOT_NEEDS_ONE_SOURCE: CommandError =
     CommandError::text("ERR BITOP NOT must be called with a single source key.");
 
-/// A BITOP whose result has at least this many bytes yields to other clients after each source.
+/// A `BITOP` whose result has at least this many bytes yields to the event loop after each source key, so
+/// that it does not hold up other clients.
 const YIELD_BYTES: usize = 1 << 20;
 
 /// `SETBIT key offset value`.
@@ -60,7 +61,7 @@ pub async fn bitcount(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// `BITPOS key bit [start [end [BYTE|BIT]]]`.
 ///
 /// Unless `end` is given, the string is treated as padded with zeros, so a search for 0 in a string of ones
-/// returns the first bit after it.
+/// returns the position of the first bit after the end of the string.
 pub async fn bitpos(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let bit = match integer(args.get(2))? {
         0 => false,
@@ -114,8 +115,8 @@ pub async fn bitop(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::count(result.len()))
 }
 
-/// Computes the result of a BITOP, which is `length` bytes long. Only one source at a time is assembled from
-/// its chunks.
+/// Computes the result of a `BITOP`, which is `length` bytes long. A source that is stored in chunks must be
+/// copied into one contiguous buffer. To save memory, this is done for only one source at a time.
 async fn combine(
     cx: &CommandContext,
     operation: BitOperation,

@@ -83,7 +83,8 @@ pub async fn lmove(cx: &CommandContext, args: &Arguments) -> CommandResult {
         let reply = match cx.transaction() {
             Some(_) => collections::lmove(cx, &non_blocking).await?,
             None => {
-                // `wait` authorizes the client's own command, which is not LMOVE.
+                // Skip the ACL check of this internal `LMOVE`, because the user needs permission only for the
+                // blocking command that the client sent. `wait` checks that permission before each retry.
                 let cx = &cx.copy().with_user(None);
                 Rc::new(TransactionRequest::for_command(cx, Resp::Two, non_blocking.clone())).submit(cx).await
             }
@@ -108,11 +109,13 @@ fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
 }
 
 /// Runs `attempt` until it returns a reply. Between attempts, waits until one of `keys` holds a collection of
-/// `kind` or, for streams, until its newest entry changes. Returns `None` after `timeout`.
+/// `kind` or, for streams, until the newest entry of one of the streams changes. Returns `None` after
+/// `timeout`.
 ///
 /// # Errors
-/// The errors of `attempt`; [`UNBLOCKED`]; and `NOPERM` once the user may no longer run `request`, the
-/// blocking command.
+/// Fails if `attempt` fails, with [`UNBLOCKED`] if another client ends the wait with
+/// `CLIENT UNBLOCK … ERROR`, and with `NOPERM` if the user loses the permission to run `request`, which is
+/// the blocking command.
 pub async fn wait(
     cx: &CommandContext,
     request: &Arguments,
@@ -158,8 +161,8 @@ pub async fn wait(
                 None => Some(select_all(waits).await),
             }
         };
-        // The client keeps its position in every wait queue during the retry: it may pop from any of the
-        // keys, and the next waiter must not overtake it.
+        // Holding these guards keeps the client's position in every wait queue during the retry. The retry
+        // may pop from any of the keys, and the next waiter must not overtake this client.
         let _wait_guards = tokio::select! {
             reason = &mut unblocked => match reason {
                 Ok(UnblockReason::Error) => return Err(UNBLOCKED),
@@ -172,18 +175,20 @@ pub async fn wait(
         };
         let is_stopping = cx.node().stopping.load(Ordering::Relaxed);
         if is_stopping || connection.has_disconnected() {
-            // The client would receive neither this reply nor those of its later requests.
+            // Do not retry, because a popped element would be lost: the client would not receive the reply.
+            // Close the connection, since the replies to later requests would not arrive either.
             connection.session.borrow_mut().start_closing();
             return Ok(None);
         }
-        // A transaction may have run on another node, so it returns errors as replies. Convert other errors
-        // to the same form.
+        // An attempt that runs as a transaction returns its error as a `Reply::Error`, because it may have
+        // run on another node. Convert an `Err` to the same form, so that both are handled alike.
         match attempt().await.unwrap_or_else(|error| Some(error.into())) {
             None => {}
             // A key changed its type during the wait. Keep waiting, because it may get the right type again.
             Some(Reply::Error(text))
                 if text.starts_with("WRONGTYPE") && !any_key_has_kind(cx, keys, kind).await => {}
-            // The attempt had no effect. Retry until the node returns or another one becomes the primary.
+            // The attempt had no effect. Retry until the unavailable node is back, or another node becomes
+            // the key's primary.
             Some(Reply::Error(text)) if text.starts_with("UNAVAILABLE") => {
                 tokio::time::sleep(RETRY_DELAY).await;
             }

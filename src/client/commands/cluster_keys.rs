@@ -1,5 +1,5 @@
 //! `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`: the keys of one slot in the connection's database,
-//! whichever nodes store them.
+//! regardless of which nodes store them.
 
 use gyre_protocol::{Reply, integer};
 use gyre_storage::{SLOTS, Slot, SlotRun, SlotSet};
@@ -8,7 +8,9 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 
 /// The number of keys to request per page.
 const PAGE_KEYS: usize = 1_000;
-/// A ring position prefix has 32 bits: the 14 bits of the slot, followed by this many more.
+/// Keys are stored and scanned in the order of their *prefix*, the first 32 bits of their ring position. A
+/// prefix consists of the 14 bits of the slot, followed by this many bits that order the keys within the
+/// slot.
 const SLOT_PREFIX_BITS: u32 = 18;
 
 /// `CLUSTER COUNTKEYSINSLOT slot`.
@@ -35,7 +37,7 @@ pub async fn get_keys_in_slot(cx: &CommandContext, args: &Arguments) -> CommandR
     Ok(Reply::Array(keys))
 }
 
-/// Passes the keys of `slot` to `consume`, page by page, until it returns `false`.
+/// Passes the keys of `slot` to `consume`, page by page, until `consume` returns `false` or no keys are left.
 async fn for_each_page(
     cx: &CommandContext,
     slot: Slot,

@@ -21,10 +21,12 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 use crate::client::footprint::{Footprint, abort_with_limit_error};
 use crate::client::table;
 
-/// How many members repeated keys may add to the input of a set operation, unless the distinct keys have
-/// more.
+/// A set operation such as `SUNION a a a` may name a key several times, and processes the key's members each
+/// time. This is the maximum number of members that such repetitions may add. If the distinct keys together
+/// have more members than this, their member count is the limit instead.
 const REPEATED_MEMBERS_MAX: usize = 4 << 20;
-/// The memory overhead that is counted for each element of a replaced collection, in addition to its bytes.
+/// The overhead that [`replace`] counts against the memory budget for each element that it writes, in
+/// addition to the bytes of the element's name and value.
 const STORED_ELEMENT_BYTES: usize = 128;
 
 /// Commands that pick random elements.
@@ -52,8 +54,9 @@ pub async fn run(cx: &CommandContext, args: &Arguments) -> CommandResult {
 pub async fn read(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&[u8]]) -> CommandResult {
     let record =
         match cx.read_elements(cx.db(), key, ReadMode::Record, || named_element_ids(name, args)).await {
-            // The primary's random seed changes only once per millisecond, so it would repeat its picks. Read
-            // the whole collection instead.
+            // Do not run a command that picks random elements on the primary. The random seed there changes
+            // only once per millisecond, so consecutive commands would pick the same elements. Read the whole
+            // collection instead.
             Err(CommandError::Cluster(Failure::LargeCollection))
                 if RANDOM_COMMANDS.iter().any(|random| is(name, random)) =>
             {
@@ -102,10 +105,11 @@ pub async fn read_collection(cx: &CommandContext, key: &[u8]) -> Result<KeyWrite
     Ok(collection_of(&cx.read(cx.db(), key).await?, cx.now()))
 }
 
-/// The collection in `record` at the time `now`, for read-only use.
+/// The collection in `record` at the time `now`, for read-only use. The result is an empty [`KeyWriteSet`],
+/// because collection commands read a key through that type even if they write nothing.
 pub fn collection_of(record: &Record, now: UnixMillis) -> KeyWriteSet {
-    // Nothing is written, so the writer id need not be unique. It only seeds the commands that pick random
-    // elements.
+    // The last argument is the actor ID. Nothing is written, so a random ID will do. Its only effect here is
+    // to seed the commands that pick random elements.
     rmw::write_set(record, now, rand::random())
 }
 
@@ -186,7 +190,8 @@ pub async fn run_multi_key(cx: &CommandContext, args: &Arguments) -> CommandResu
     Ok(reply(combined.reply))
 }
 
-/// Rejects sources whose repetitions would dominate the time and the memory that combining them takes.
+/// Rejects a command that names the same source keys so often that most of its time and memory would be spent
+/// on the repetitions. See [`REPEATED_MEMBERS_MAX`].
 fn check_repeated_sources(records: &Records) -> Result<(), CommandError> {
     let members = |record: &Record| {
         record.elements().map_or(0, |all| all.len(ElementKind::Set) + all.len(ElementKind::SortedSet))
@@ -201,8 +206,8 @@ fn check_repeated_sources(records: &Records) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Replaces the value of the key `to` with `collection`. With `only_if_absent`, leaves an existing key
-/// unchanged and returns `false`.
+/// Replaces the value at `to`, a database number and a key, with `collection`. With `only_if_absent`, leaves
+/// an existing key unchanged and returns `false`.
 pub async fn replace(
     cx: &CommandContext,
     to: (u8, &[u8]),
@@ -214,7 +219,8 @@ pub async fn replace(
         cx.rmw(to.0, to.1, &Rmw::Delete).await?;
         return Ok(true);
     }
-    // The primary also checks these limits, but by then a string at the key would already have been deleted.
+    // Check the collection's size limits first. The primary checks them too, but if the key holds a string,
+    // that string would already have been deleted (see below) when the primary rejects the collection.
     limits::check_collection(to.1, collection.elements.len())
         .map_err(|error| abort_with_limit_error(cx, error.into()))?;
     let footprint = Footprint::default();

@@ -34,7 +34,8 @@ pub fn get(config: &Config, args: Args<'_>) -> Reply {
 pub fn set(config: &ArcSwap<Config>, tls: &TlsState, args: Args<'_>) -> CommandResult {
     let argv: Vec<Cow<'_, str>> = args.from(2).into_iter().map(String::from_utf8_lossy).collect();
     let (pairs, []) = argv.as_chunks::<2>() else { return Err(CommandError::SYNTAX) };
-    // Replacing invalid UTF-8 would change the value.
+    // A value with invalid UTF-8 is rejected below, because `from_utf8_lossy` has altered it. That function
+    // returns `Cow::Borrowed` only for valid input.
     let is_utf8 = pairs.iter().all(|[_, value]| matches!(value, Cow::Borrowed(_)));
     let pairs: Vec<(&str, &str)> =
         pairs.iter().map(|[name, value]| (name.as_ref(), value.as_ref())).collect();

@@ -26,7 +26,7 @@ const HELLO_NEEDS_AUTH: CommandError = CommandError::text(
     "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> \
      <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
 );
-/// Shared with `CLIENT SETNAME`.
+/// The error of `HELLO … SETNAME` and `CLIENT SETNAME` for an invalid name.
 pub const BAD_CLIENT_NAME: CommandError =
     CommandError::text("ERR Client names cannot contain spaces, newlines or special characters.");
 
@@ -79,7 +79,7 @@ pub fn reset(settings: &mut SessionSettings, users: &Users, config: &Config) -> 
     Reply::simple("RESET")
 }
 
-/// `AUTH [user] password`. Without a name the user is `default`.
+/// `AUTH [user] password`. If `user` is omitted, the client logs in as the user `default`.
 pub fn auth(
     settings: &mut SessionSettings,
     (users, config): (&Users, &Config),
@@ -128,7 +128,7 @@ fn authenticate(
     Ok(())
 }
 
-/// The user and password of an AUTH or a HELLO.
+/// The user name and password in an `AUTH` or `HELLO` request.
 fn credentials(args: Args<'_>) -> Option<(&[u8], &[u8])> {
     match args.len() {
         _ if is(args.arg(0), "hello") => Hello::parse(args).ok()?.auth,

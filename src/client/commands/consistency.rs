@@ -8,8 +8,8 @@ use crate::client::commands::{CommandError, CommandResult};
 use crate::client::settings::{Levels, SessionSettings};
 
 /// `CONSISTENCY [READ] [WRITE] ONE|QUORUM|ALL … [SLOPPY|STRICT]`: sets the levels of this connection. A level
-/// that is not preceded by READ or WRITE applies to both, and so does the mode. Without arguments, returns
-/// the current settings.
+/// that is not preceded by `READ` or `WRITE` applies to both reads and writes. The quorum mode (SLOPPY or
+/// STRICT) always applies to both. Without arguments, returns the current settings.
 pub fn consistency(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     if args.len() < 2 {
         return Ok(report(settings.levels));
@@ -28,7 +28,7 @@ pub fn consistency(settings: &mut SessionSettings, args: Args<'_>) -> CommandRes
     Ok(Reply::Ok)
 }
 
-/// `READONLY`: reads at ONE until `READWRITE`.
+/// `READONLY`: sets the connection's read level to ONE until the client sends `READWRITE`.
 pub fn readonly(settings: &mut SessionSettings) -> Reply {
     if settings.levels_before_readonly.is_none() {
         settings.levels_before_readonly = Some(settings.levels);

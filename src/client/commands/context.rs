@@ -1,5 +1,6 @@
 //! The contexts in which commands run. A [`CommandContext`] lets an asynchronous command read, write and scan
-//! keys through the worker's coordinator.
+//! keys through the worker's coordinator. An [`ImmediateContext`] serves commands that reply without waiting.
+//! In this file, *caching* and *tracking* refer to client-side caching (`CLIENT TRACKING`).
 
 mod keyspace;
 mod receipts;
@@ -50,10 +51,11 @@ pub struct ImmediateContext<'a> {
 /// The side effects that a command accumulates. All copies of its context share them.
 #[derive(Default)]
 struct CommandEffects {
-    /// Invalidations for keys that may have changed since they were read, so that the client must not cache
-    /// them.
+    /// Invalidations for keys that may have changed while the command was reading them. They are sent with
+    /// the reply, so that the client does not cache a stale value.
     invalidations: RefCell<Vec<Invalidation>>,
-    /// The receipts of the command's writes, if it has no connection on this worker.
+    /// The receipts of the command's writes, which tell `WAIT` how many nodes have acknowledged each write.
+    /// They are collected here only if the client's connection is not on this worker.
     acknowledgments: RefCell<Acknowledgments>,
 }
 
@@ -63,7 +65,7 @@ pub struct CommandContext {
     connections: Rc<Connections>,
     /// The index of the client's connection in `connections`.
     connection_index: u32,
-    /// The client's ID. It detects whether another connection has reused the index.
+    /// The client's ID, which is used to detect that another connection has reused `connection_index`.
     client: u64,
     db: Cell<u8>,
     levels: Levels,
@@ -76,11 +78,11 @@ pub struct CommandContext {
     transaction: Option<Rc<Transaction>>,
     /// Whether a script called the command.
     is_scripted: bool,
-    /// The user that runs the command, or `None` for the node itself. The user's rules are looked up at each
-    /// check.
+    /// The user that runs the command, or `None` if the command needs no authorization because the node
+    /// itself issued it. The user's ACL rules are looked up again for each permission check.
     user: Cell<Option<UserId>>,
     /// The ID of the [`TransactionRequest`](crate::client::transaction_request::TransactionRequest) that the
-    /// command is part of, or 0.
+    /// command is part of, or 0 outside a transaction.
     txn_id: u64,
 }
 
@@ -125,7 +127,7 @@ impl CommandContext {
         }
     }
 
-    /// Sets the user that runs the command. `None` means that it needs no authorization.
+    /// Sets the user that runs the command. `None` means that the command needs no authorization.
     pub fn with_user(self, user: Option<UserId>) -> CommandContext {
         CommandContext { user: Cell::new(user), ..self }
     }
@@ -140,17 +142,18 @@ impl CommandContext {
         CommandContext { transaction: Some(transaction), txn_id, ..self.copy() }
     }
 
-    /// The ID of the transaction request that the command is part of, or 0.
+    /// The ID of the transaction request that the command is part of, or 0 outside a transaction.
     pub fn txn_id(&self) -> u64 {
         self.txn_id
     }
 
-    /// A copy of this context for commands that a script calls. They cannot change the connection's state.
+    /// A copy of this context for commands that a script calls. Such commands cannot change the connection's
+    /// state.
     pub fn for_script(&self) -> CommandContext {
         CommandContext { is_scripted: true, ..self.copy() }
     }
 
-    /// A copy of this context for a client that may start caching what it reads.
+    /// A copy of this context for a transaction in which the client may turn on caching.
     pub fn with_caching(&self) -> CommandContext {
         CommandContext { is_cached: true, ..self.copy() }
     }
@@ -178,7 +181,7 @@ impl CommandContext {
         }
     }
 
-    /// The user that runs the command; `None` if it needs no authorization.
+    /// The user that runs the command; `None` if the command needs no authorization.
     pub fn user(&self) -> Option<UserId> {
         self.user.get()
     }
@@ -191,7 +194,7 @@ impl CommandContext {
     /// Checks the request `args` against the current rules of the user, as [`authorize`] does.
     pub fn authorize(&self, origin: CommandOrigin, args: Args<'_>) -> Result<(), Denial> {
         let Some(user) = self.restrictions() else { return Ok(()) };
-        // The caller rejects an unknown command.
+        // An unknown command passes this check, because the caller rejects it anyway.
         let Ok(command) = table::resolve(args) else { return Ok(()) };
         let client = || {
             self.connection().map_or_else(Vec::new, |connection| {
@@ -262,24 +265,26 @@ impl CommandContext {
         self.node().config.load().proto_max_bulk_len as u64
     }
 
-    /// The newest record of `key` in database `db`, at the connection's read level.
+    /// Reads the record of `key` in database `db`, at the connection's read level.
     pub async fn read(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         self.read_at_level(KeyRef::new(db, key), ReadMode::Record, self.levels.read_level()).await
     }
 
-    /// As [`CommandContext::read`], but may omit a long string's value. Sufficient for comparing digests.
+    /// As [`CommandContext::read`], but may omit a long string's value. The result still has the same digest
+    /// as the complete record.
     pub async fn read_for_digest(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         self.read_at_level(KeyRef::new(db, key), ReadMode::Versions, self.levels.read_level()).await
     }
 
-    /// As [`CommandContext::read`], but only sufficient for the key's existence, type and expiry.
+    /// As [`CommandContext::read`], but the result may omit values and elements. Use it only to check the
+    /// key's existence, type and expiry.
     pub async fn read_versions(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         self.read_elements(db, key, ReadMode::Versions, || Some(Vec::new())).await
     }
 
     /// As [`CommandContext::read`], for a command that needs only some elements. If the key holds a large
-    /// collection that is not in memory, reads only the elements that `element_ids` returns. If that returns
-    /// `None`, fails with [`Failure::LargeCollection`].
+    /// collection that is not in memory, reads only the elements whose IDs `element_ids` returns. If
+    /// `element_ids` returns `None` for such a collection, fails with [`Failure::LargeCollection`].
     pub async fn read_elements(
         &self,
         db: u8,
@@ -336,8 +341,8 @@ impl CommandContext {
         }
     }
 
-    /// The versions of `key` in database `db`, read without affecting statistics or tracking. `None` if the
-    /// read fails.
+    /// As [`CommandContext::read_for_digest`], but does not count as a keyspace hit or miss, and does not
+    /// track the key for the client. Returns `None` if the read fails.
     pub async fn peek(&self, db: u8, key: &[u8]) -> Option<Record> {
         let outcome = self.fetch(KeyRef::new(db, key), ReadMode::Versions, self.levels.read_level()).await;
         if let Outcome::Record(record) = outcome { Some(record) } else { None }
@@ -354,8 +359,8 @@ impl CommandContext {
         }
     }
 
-    /// A blind write at the connection's write level: a string value, or `None` for a tombstone. Returns the
-    /// version of the write.
+    /// Performs a blind write at the connection's write level. `value` is a string, or `None` for a
+    /// tombstone. Returns the version of the write, or [`UNKNOWN_VERSION`] within a transaction.
     pub async fn write(
         &self,
         db: u8,
@@ -388,7 +393,7 @@ impl CommandContext {
         }
     }
 
-    /// A read-modify-write, serialized on the key's primary, at the connection's levels.
+    /// Runs a read-modify-write on the key's primary, at the connection's consistency levels.
     pub async fn rmw(&self, db: u8, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
         let key = KeyRef::new(db, key);
         let reply = self.run_on_primary(key, rmw).await?;
@@ -455,8 +460,8 @@ impl CommandContext {
         }
     }
 
-    /// Sends the invalidations that `find` returns to the clients of this node, and waits until they are
-    /// sent.
+    /// Calls `find` to look up invalidations in the tracking table, sends them to the affected clients of
+    /// this node, and waits until they have been sent.
     pub async fn invalidate(&self, find: impl FnOnce(&mut TrackingTable) -> Vec<Invalidation>) {
         if self.node().are_keys_tracked() {
             tracking::invalidate(&self.worker, self.shared(), Some(self.client), find)
@@ -476,8 +481,8 @@ impl CommandContext {
         }
     }
 
-    /// The keys that this node's clients access most often. Each worker reports its own, so a key may appear
-    /// more than once.
+    /// The keys that this node's clients access most often. Each worker reports a separate list, so a key may
+    /// appear more than once.
     pub async fn hot_keys(&self) -> Vec<HotKey> {
         let (sender, mut keys) = tokio::sync::mpsc::unbounded_channel();
         self.node().on_every_worker(move |worker| {
@@ -491,7 +496,9 @@ impl CommandContext {
         all
     }
 
-    /// Calls `work` with an [`ImmediateContext`] for this command. Returns `None` if the node is stopping.
+    /// Calls `work` with an [`ImmediateContext`] for this command. If the command has no connection or was
+    /// called by a script, the context describes a temporary placeholder connection. Returns `None` if the
+    /// node is stopping.
     pub fn with_immediate_context<R>(&self, work: impl FnOnce(&mut ImmediateContext<'_>) -> R) -> Option<R> {
         let (node, shared, now) = (self.node(), self.shared(), Now { wall: self.now(), ..self.worker.now() });
         if let Some(connection) = self.connection().filter(|_| !self.is_scripted) {
@@ -499,7 +506,7 @@ impl CommandContext {
             let (settings, client) = (&mut session.settings, &*session.entry);
             let result = work(&mut ImmediateContext { settings, node, shared, client, now });
             self.db.set(session.settings.db);
-            // AUTH within MULTI applies to the commands that follow it.
+            // `AUTH` within `MULTI` applies to the commands that follow it.
             self.user.set(Some(session.settings.user.id));
             return Some(result);
         }
@@ -556,6 +563,7 @@ impl CommandContext {
     }
 }
 
+/// Converts a coordinator outcome other than the expected success into the command's error.
 pub fn outcome_error(outcome: Outcome) -> CommandError {
     match outcome {
         Outcome::Failed(failure) => CommandError::Cluster(failure),

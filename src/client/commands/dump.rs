@@ -21,9 +21,10 @@ const BAD_FREQUENCY: CommandError = CommandError::text("ERR Invalid FREQ value, 
 const BAD_CHECKSUM: CommandError = CommandError::text("ERR DUMP payload version or checksum are wrong");
 const BAD_DATA: CommandError = CommandError::text("ERR Bad data format");
 
-/// The first byte of the payload of a string.
+/// The type byte with which a `DUMP` payload begins if it holds a string.
 const STRING_TYPE: u8 = 0;
-/// A collection may take this multiple of its payload's size in memory, plus [`EXPANDED_BYTES_BASE`].
+/// The memory of a decoded collection is limited to this many times the size of its payload, plus
+/// [`EXPANDED_BYTES_BASE`].
 const EXPANSION_MAX: usize = 32;
 const EXPANDED_BYTES_BASE: usize = 32 << 20;
 
@@ -93,9 +94,11 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
         return Ok(Reply::Ok);
     }
     check_restorable(&value)?;
-    // Only a string is counted against the memory budget here, because `replace` counts a collection itself.
+    // Only a string is counted against the memory budget here, because a collection is counted inside
+    // `replace`.
     let string_bytes = if let Value::String(string) = &value { string.len() } else { 0 };
     let _expansion = Footprint::of_expansion(cx, string_bytes, args.get(3).len())?;
+    // `from_rdb` converts only collections. It returns a string value unchanged, as the `Err`.
     let is_written = match from_rdb(value, cx.now()) {
         Ok(stored) => replace(cx, (cx.db(), key), only_if_absent, expiry, stored).await?,
         Err(string) if only_if_absent => {
@@ -134,8 +137,9 @@ fn parse(
     }
 }
 
-/// The maximum memory that the decoded `payload` may take. Writing a collection takes several times its size,
-/// so the limit is lower for a compressed collection than for a string.
+/// The maximum memory that the decoded `payload` may take. The limit is lower for a collection than for a
+/// string, because a small compressed payload can expand to a large collection, and writing a collection
+/// takes several times as much memory as the collection itself.
 fn decoded_bytes_max(cx: &CommandContext, payload: &[u8]) -> u64 {
     if payload.first() == Some(&STRING_TYPE) {
         return cx.string_bytes_max();

@@ -1,4 +1,4 @@
-//! Key expiry: EXPIRE, TTL, PERSIST and their variants.
+//! Key expiry: `EXPIRE`, `TTL`, `PERSIST` and their variants.
 
 use gyre_cluster::rmw::Rmw;
 use gyre_protocol::Reply;
@@ -11,13 +11,13 @@ use crate::client::commands::{Arguments, CommandContext, CommandResult};
 /// How an expiry is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpiryFormat {
-    /// TTL: seconds left.
+    /// `TTL`: seconds left.
     Seconds,
-    /// PTTL: milliseconds left.
+    /// `PTTL`: milliseconds left.
     Millis,
-    /// EXPIRETIME: seconds since the epoch.
+    /// `EXPIRETIME`: seconds since the Unix epoch.
     AtSeconds,
-    /// PEXPIRETIME: milliseconds since the epoch.
+    /// `PEXPIRETIME`: milliseconds since the Unix epoch.
     AtMillis,
 }
 

@@ -11,15 +11,15 @@ pub async fn dbsize(cx: &CommandContext) -> CommandResult {
     cx.count_in_db(&SlotSet::all()).await
 }
 
-/// `FLUSHDB [ASYNC|SYNC]`. Both modes write one flush version: the keys are deleted before the reply, and
-/// compaction frees their space later.
+/// `FLUSHDB [ASYNC|SYNC]`. `ASYNC` and `SYNC` behave the same: the command records a flush version, which
+/// deletes all keys of the database before the reply is sent. Compaction frees their disk space later.
 pub async fn flushdb(cx: &CommandContext, args: &Arguments) -> CommandResult {
     check_mode(args)?;
     cx.flush(DatabaseRange::single(cx.db())).await?;
     Ok(Reply::Ok)
 }
 
-/// `FLUSHALL [ASYNC|SYNC]`: deletes every database with one flush version.
+/// `FLUSHALL [ASYNC|SYNC]`: deletes the keys of all databases by recording a single flush version.
 pub async fn flushall(cx: &CommandContext, args: &Arguments) -> CommandResult {
     check_mode(args)?;
     let databases = cx.node().config.load().databases;

@@ -133,11 +133,13 @@ fn library_reply(library: &LoadedLibrary, with_code: bool) -> Reply {
     Reply::map(fields.into_iter().chain(code))
 }
 
-/// `FUNCTION STATS`. `running_script` is the longest-running script or function on any node.
+/// `FUNCTION STATS`. The reply's `running_script` field describes the script or function that has been
+/// running the longest, across all nodes.
 pub async fn stats(cx: &CommandContext) -> CommandResult {
     let replies = ScriptRequest::Longest.broadcast(cx).await;
     let longest = replies.iter().filter_map(|reply| reply.split_first_chunk()).max();
-    // Keys and arguments are left out: they may belong to another user.
+    // The `command` field is left empty, because it would reveal keys and arguments that may belong to
+    // another user.
     let running = longest.map_or(Reply::Null, |(elapsed_ms, name)| {
         Reply::map([
             ("name", Reply::bulk(name)),

@@ -7,9 +7,10 @@ use crate::client::commands::CommandError;
 /// The maximum number of concurrent operations of one command.
 const IN_FLIGHT_MAX: usize = 128;
 
-/// Runs `operation` for each of `items` and collects the results in their order.
+/// Runs `operation` for each of `items` and collects the results in the order of `items`.
 ///
-/// After a failure, no further operation is started. Those in flight may still take effect.
+/// After a failure, no further operation is started. Operations that are already in flight may still take
+/// effect.
 pub async fn gather<I, T, F>(items: I, operation: impl Fn(I::Item) -> F) -> Result<Vec<T>, CommandError>
 where
     I: IntoIterator,

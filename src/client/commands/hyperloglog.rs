@@ -1,4 +1,5 @@
-//! `PFCOUNT`, `PFMERGE`. `PFADD` is run like a command on a collection.
+//! The HyperLogLog commands `PFCOUNT` and `PFMERGE`. `PFADD` needs no handler here, because it runs through
+//! [`collections::run`] like the commands on collections.
 
 use gyre_collections::{CollectionError, hyperloglog};
 use gyre_protocol::{ArgsIter, Reply};
@@ -21,7 +22,7 @@ pub async fn pfmerge(cx: &CommandContext, args: &Arguments) -> CommandResult {
     collections::write(cx, args.get(1), b"gyre.pfmerge", &[&union(cx, args.from(2)).await?]).await
 }
 
-/// The union of the HyperLogLogs at `keys`, as a string.
+/// The union of the HyperLogLogs at `keys`, encoded as the string value in which Redis stores a HyperLogLog.
 async fn union(cx: &CommandContext, keys: ArgsIter<'_>) -> Result<Vec<u8>, CommandError> {
     let (footprint, mut union) = (Footprint::default(), None::<HyperLogLog>);
     for (record, _) in Records::read(cx, keys, &footprint).await?.into_counted() {

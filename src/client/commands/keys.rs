@@ -1,4 +1,4 @@
-//! Commands on keys of any type: DEL, EXISTS, TYPE, RENAME, COPY, MOVE.
+//! Commands on keys of any type: `DEL`, `EXISTS`, `TYPE`, `RENAME`, `COPY`, `MOVE`.
 
 use std::collections::HashSet;
 
@@ -95,7 +95,8 @@ async fn write_copy(
     let _expansion = Footprint::of_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let is_written = match record.view(now) {
         None => return Ok(TransferOutcome::NoSource),
-        // Checked before the source is copied, which may be large.
+        // Check for an existing destination first, to avoid copying a large value only to have the write
+        // rejected.
         Some(_)
             if condition == SetCondition::Nx
                 && cx.peek(to.0, to.1).await.is_some_and(|to| to.is_live(now)) =>
@@ -117,7 +118,7 @@ async fn write_copy(
     Ok(if is_written { TransferOutcome::Done } else { TransferOutcome::DestinationExists })
 }
 
-/// A key and its database.
+/// A database number and a key.
 type DbKey<'a> = (u8, &'a [u8]);
 
 /// The outcome of copying or moving a key.

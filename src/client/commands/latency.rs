@@ -1,5 +1,5 @@
-//! The `LATENCY` subcommands: the spikes that the latency monitor has recorded, and latency histograms by
-//! command.
+//! The `LATENCY` subcommands. They report a latency histogram for each command, and the *spikes* that the
+//! latency monitor has recorded: the times at which an event took at least `latency-monitor-threshold`.
 
 use gyre_protocol::{Args, Reply};
 
@@ -13,8 +13,8 @@ use crate::config::Config;
 const GRAPH_COLUMNS: usize = 80;
 const GRAPH_ROWS: u64 = 4;
 
-/// `LATENCY LATEST`: for each event, its name, the time and duration of its latest spike, and its longest
-/// duration. Durations are in milliseconds.
+/// `LATENCY LATEST`: for each event, returns its name, the time and duration of its latest spike, and the
+/// duration of its longest spike. Durations are in milliseconds.
 pub fn latest(monitor: &LatencyMonitor) -> Reply {
     let event = |(name, spike, worst): (&'static str, Spike, u64)| {
         Reply::Array(vec![
@@ -58,7 +58,8 @@ pub fn graph(monitor: &LatencyMonitor, args: Args<'_>) -> CommandResult {
     Ok(Reply::verbatim(heading + &columns(&millis, *high)))
 }
 
-/// `LATENCY HISTOGRAM [command …]`: the number of calls, and how many took at most 1, 2, 4, … microseconds.
+/// `LATENCY HISTOGRAM [command …]`: for each command, returns the number of calls, and how many of them took
+/// at most 1, 2, 4, … microseconds.
 pub fn histogram(commands: &[CommandStats], args: Args<'_>) -> Reply {
     let names = args.from(2);
     let is_wanted = |command: &CommandStats| {

@@ -1,4 +1,4 @@
-//! LCS: `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN n] [WITHMATCHLEN]`.
+//! The `LCS` command, which finds the longest common subsequence of two strings.
 
 use gyre_protocol::Reply;
 
@@ -15,19 +15,24 @@ const LENGTH_AND_INDEXES: CommandError =
 const TOO_LARGE: CommandError =
     CommandError::text("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len");
 
-/// A computation of more steps than this (about 0.1 ms) runs on a blocking thread instead of the worker.
+/// A computation with more steps than this runs on a blocking thread instead of the worker. A step fills one
+/// entry of the dynamic programming table, and this many steps take about 0.1 ms.
 const STEPS_INLINE_MAX: u64 = 100_000;
 
 /// The options of `LCS`, which select the form of the reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct LcsOptions {
+    /// `LEN`: reply with only the length of the subsequence.
     length: bool,
+    /// `IDX`: reply with the positions of the matches, which are runs of bytes that both strings contain.
     indexes: bool,
+    /// `MINMATCHLEN`: omit matches that are shorter than this.
     match_bytes_min: usize,
+    /// `WITHMATCHLEN`: include the length of each match.
     match_lengths: bool,
 }
 
-/// `LCS`.
+/// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN n] [WITHMATCHLEN]`.
 pub async fn lcs(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let lcs_options = parse(args)?;
     let footprint = Footprint::default();

@@ -1,7 +1,8 @@
-//! The command handlers, grouped by topic. The entries of the command table refer to them.
+//! The command handlers, grouped by topic. Each entry of the [command table](crate::client::table) refers to
+//! its handler.
 //!
-//! Immediate commands reply without waiting, and take an [`ImmediateContext`] or the parts of it that they
-//! need. All other handlers are `async` functions that take a [`CommandContext`].
+//! Immediate commands reply without waiting, and take an [`ImmediateContext`] or only those of its fields
+//! that they need. All other handlers are `async` functions that take a [`CommandContext`].
 
 pub mod acl;
 pub mod args;
@@ -61,5 +62,6 @@ pub use gyre_protocol::OwnedArgs as Arguments;
 pub type CommandResult = Result<gyre_protocol::Reply, CommandError>;
 
 /// The Redis version that Gyre reports, which drivers use to enable features. Commands, replies and errors
-/// follow 7.2, but redis-py enables its client-side cache only for 7.4 and later.
+/// follow Redis 7.2. Gyre nevertheless reports 7.4, because redis-py enables its client-side cache only for
+/// 7.4 and later.
 pub const REDIS_VERSION: &str = "7.4.0";

@@ -1,6 +1,6 @@
-//! String commands on several keys, which may be on different nodes: MGET, MSET, MSETNX.
+//! String commands on several keys, which may be on different nodes: `MGET`, `MSET`, `MSETNX`.
 //!
-//! MGET reads each key independently. The other two are transactions.
+//! `MGET` reads each key independently. `MSET` and `MSETNX` run as transactions.
 
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, ValueView};
@@ -27,7 +27,7 @@ pub async fn mset(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// `MSETNX key value …`: all or nothing.
+/// `MSETNX key value …`: sets all of the keys if none of them exists, and otherwise sets none.
 pub async fn msetnx(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let pairs = pairs(args, MSETNX_ARITY)?;
     let any_exists = gather(pairs.clone(), |(key, _)| exists(cx, key)).await?.contains(&true);
@@ -56,6 +56,8 @@ async fn set_all(
     cx: &CommandContext,
     pairs: impl Iterator<Item = Pair<'_>> + Clone,
 ) -> Result<(), CommandError> {
+    // A transaction reads each key before writing it. Read all keys concurrently now, so that the writes
+    // below do not wait for one read after another.
     if let Some(transaction) = cx.transaction() {
         transaction.read_many(cx, pairs.clone().map(|(key, _)| KeyRef::new(cx.db(), key))).await?;
     }

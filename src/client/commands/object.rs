@@ -1,4 +1,4 @@
-//! Metadata about a key's value: OBJECT and MEMORY USAGE.
+//! Metadata about a key's value: `OBJECT` and `MEMORY USAGE`.
 
 use gyre_protocol::Reply;
 use gyre_storage::{
@@ -14,20 +14,21 @@ const NO_FREQUENCIES: CommandError = CommandError::text(
      between policies at runtime LRU and LFU data will take some time to adjust.",
 );
 
-/// Memory that a cached key takes besides its record and its name: the cache's entry and two allocations.
+/// The memory that a key takes in the row cache in addition to its record and its name: the cache's entry,
+/// and the overhead of two heap allocations.
 const ENTRY_BYTES: usize = 64;
 
 /// The largest list that Redis stores as a single listpack, in bytes.
 const LISTPACK_BYTES_MAX: usize = 8 << 10;
 
-/// A subcommand of OBJECT.
+/// A subcommand of `OBJECT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ObjectSubcommand {
     /// `ENCODING`: the encoding that Redis would use for the value.
     Encoding,
-    /// `FREQ`: not tracked.
+    /// `FREQ`: returns an error, because Gyre does not report access frequencies.
     Frequency,
-    /// `IDLETIME`: seconds since the last write; reads are not tracked.
+    /// `IDLETIME`: seconds since the last write. Unlike in Redis, a read does not reset it.
     IdleTime,
     /// `REFCOUNT`: always 1.
     References,
@@ -133,6 +134,6 @@ mod tests {
         let version = Version { hlc: Hlc::from_millis(5_000), node: 1 };
         let record = Record::from_register(version, None, Some(b"v"));
         assert_eq!(idle_seconds(&record, UnixMillis(12_999)), 7);
-        assert_eq!(idle_seconds(&record, UnixMillis(1)), 0, "a clock behind the writer's");
+        assert_eq!(idle_seconds(&record, UnixMillis(1)), 0, "this clock is behind the writer's clock");
     }
 }

@@ -26,12 +26,13 @@ const BAD_CURSOR: CommandError = CommandError::text("ERR invalid cursor");
 pub struct SetOptions {
     /// `NX`, `XX`.
     pub condition: SetCondition,
-    /// `EX`, `PX`, `EXAT`, `PXAT`, `KEEPTTL`; [`ExpiryChange::Clear`] without them.
+    /// `EX`, `PX`, `EXAT`, `PXAT` or `KEEPTTL`. [`ExpiryChange::Clear`] if none of these options is given.
     pub expiry: ExpiryChange,
+    /// `GET`: whether to reply with the key's previous value.
     pub get: bool,
 }
 
-/// The unit and the origin of an expiry argument.
+/// How to interpret an expiry argument: its unit, and whether it is a duration or a Unix time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeUnit {
     /// Whether the time is in seconds rather than milliseconds.
@@ -67,7 +68,7 @@ pub fn integer(argument: &[u8]) -> Result<i64, CommandError> {
     parse_integer(argument).ok_or(CommandError::NOT_AN_INTEGER)
 }
 
-/// Parses the options of SET, which follow the value.
+/// Parses the options of `SET`, which follow the value.
 pub fn parse_set<'a>(
     mut options: impl Iterator<Item = &'a [u8]>,
     now: UnixMillis,
@@ -93,7 +94,7 @@ pub fn parse_set<'a>(
     Ok(out)
 }
 
-/// Parses the options of GETEX, which follow the key. Without options, the expiry is unchanged.
+/// Parses the options of `GETEX`, which follow the key. Without options, the expiry is unchanged.
 pub fn parse_getex<'a>(
     mut options: impl Iterator<Item = &'a [u8]>,
     now: UnixMillis,
@@ -128,8 +129,9 @@ pub fn parse_expiry_only<'a>(
     time.map(|(unit, argument)| parse_expiry(argument, unit, now, command)).transpose()
 }
 
-/// Pairs an expiry option with its argument. It may replace an earlier option (`before`) with the same unit,
-/// but a different unit is a syntax error.
+/// Returns the `unit` of an expiry option together with its `argument`, which must be present. `before` is
+/// the previous expiry option of the same command, if any. Repeating an option, as in `EX 5 EX 6`, replaces
+/// the earlier value, but mixing options, as in `EX 5 PX 6`, is a syntax error.
 fn expiry_option<'a>(
     before: Option<(TimeUnit, &'a [u8])>,
     unit: TimeUnit,
@@ -142,8 +144,8 @@ fn expiry_option<'a>(
     }
 }
 
-/// Parses the expiry time of SET, SETEX, PSETEX and GETEX. The argument must be positive, and the resulting
-/// time in milliseconds must fit in an `i64`.
+/// Parses the expiry time of `SET`, `SETEX`, `PSETEX` and `GETEX`. The argument must be positive, and the
+/// resulting time in milliseconds must fit in an `i64`.
 pub fn parse_expiry(
     argument: &[u8],
     unit: TimeUnit,
@@ -158,8 +160,8 @@ pub fn parse_expiry(
     u64::try_from(at).map(UnixMillis).map_err(|_| invalid_expire_time(command))
 }
 
-/// Parses the time and the condition of EXPIRE and its variants. A time before the Unix epoch is clamped to
-/// the epoch, which is equivalent because both are in the past.
+/// Parses the time and the condition of `EXPIRE` and its variants. A time before the Unix epoch is clamped to
+/// the epoch, which has the same effect, because any time in the past deletes the key.
 pub fn parse_expire<'a>(
     time: &[u8],
     options: impl Iterator<Item = &'a [u8]>,
@@ -213,19 +215,19 @@ fn unsupported_option(option: &[u8]) -> CommandError {
     text_error(format!("ERR Unsupported option {}", printable(option)))
 }
 
-/// The offset of SETRANGE, in bytes.
+/// Parses the offset of `SETRANGE`, in bytes.
 pub fn parse_offset(argument: &[u8]) -> Result<u64, CommandError> {
     u64::try_from(integer(argument)?).map_err(|_| BAD_OFFSET)
 }
 
-/// The offset of SETBIT and GETBIT, in bits. It must lie within a string of `bytes_max` bytes.
+/// Parses the offset of `SETBIT` and `GETBIT`, in bits. It must lie within a string of `bytes_max` bytes.
 pub fn parse_bit_offset(argument: &[u8], bytes_max: u64) -> Result<u64, CommandError> {
     let offset =
         parse_integer(argument).and_then(|offset| u64::try_from(offset).ok()).ok_or(BAD_BIT_OFFSET)?;
     if offset >> 3 >= bytes_max { Err(BAD_BIT_OFFSET) } else { Ok(offset) }
 }
 
-/// The new bit of SETBIT.
+/// Parses the bit value that `SETBIT` writes.
 pub fn parse_bit(argument: &[u8]) -> Result<bool, CommandError> {
     match argument {
         b"0" => Ok(false),
@@ -234,7 +236,7 @@ pub fn parse_bit(argument: &[u8]) -> Result<bool, CommandError> {
     }
 }
 
-/// The database number of SELECT, COPY and MOVE. It must be less than `databases`.
+/// Parses the database number of `SELECT`, `COPY` and `MOVE`. It must be less than `databases`.
 pub fn parse_database(argument: &[u8], databases: usize) -> Result<u8, CommandError> {
     let index = i32::try_from(integer(argument)?).map_err(|_| BAD_NUMBER)?;
     let exists = usize::try_from(index).is_ok_and(|index| index < databases);
@@ -249,7 +251,7 @@ pub struct CopyOptions {
     pub replace: bool,
 }
 
-/// The options of COPY.
+/// Parses the options of `COPY`.
 pub fn parse_copy<'a>(
     mut options: impl Iterator<Item = &'a [u8]>,
     databases: usize,
@@ -279,7 +281,7 @@ pub struct ScanOptions<'a> {
     pub type_name: Option<&'a [u8]>,
 }
 
-/// Parses the cursor of SCAN like C's `strtoul`: an empty string is 0, and -1 is `u64::MAX`.
+/// Parses the cursor of `SCAN` like C's `strtoul`: an empty string is 0, and -1 is `u64::MAX`.
 pub fn parse_cursor(argument: &[u8]) -> Result<u64, CommandError> {
     // Redis parses a C string, which ends at the first NUL.
     let (negative, digits) = match argument.split(|byte| *byte == 0).next().unwrap_or_default() {
@@ -294,6 +296,7 @@ pub fn parse_cursor(argument: &[u8]) -> Result<u64, CommandError> {
     Ok(if negative { cursor.wrapping_neg() } else { cursor })
 }
 
+/// Parses the options of `SCAN`, which follow the cursor.
 pub fn parse_scan<'a>(mut options: impl Iterator<Item = &'a [u8]>) -> Result<ScanOptions<'a>, CommandError> {
     let mut out = ScanOptions { pattern: None, count: 10, type_name: None };
     while let Some(option) = options.next() {

@@ -1,10 +1,16 @@
 //! Reading ahead for SCAN.
 //!
-//! A page of ten keys costs about as much as one of a thousand, especially on several nodes. A scan therefore
-//! reads ahead, and caches the remainder for the following calls. A remainder belongs to one iteration, whose
-//! cursor identifies it: a key that has existed since that iteration began also existed when the remainder
-//! was read, which is all that SCAN promises. If the remainder of a cursor was evicted, or is on another
+//! Reading a page of ten keys costs about as much as reading a page of a thousand, especially if several
+//! nodes are involved. A SCAN call therefore reads more keys than it returns, and caches the other keys, the
+//! *remainder*, for the following calls. If the remainder for a cursor was evicted, or is cached on another
 //! node, the keys are read again.
+//!
+//! A remainder may be out of date, but that breaks no guarantee. SCAN only promises to return the keys that
+//! exist during the whole iteration. A remainder serves only the iteration that has read it, so those keys
+//! existed when the remainder was read.
+//!
+//! Keys are scanned in the order of their *ring position prefix*: the first 32 bits of a key's position on
+//! the ring, which consist of its slot and a part of its hash.
 
 use std::collections::VecDeque;
 
@@ -18,9 +24,9 @@ pub const READ_AHEAD_KEYS: usize = 1_000;
 const REMAINDERS_MAX: usize = 32;
 /// Larger remainders are not cached.
 const REMAINDER_BYTES_MAX: usize = 1 << 20;
-/// The low bits of a cursor, which hold the ring position prefix at which the scan resumes. The next 21 bits
-/// identify the cached remainder. That makes 53 bits in total, so languages whose numbers are doubles can
-/// represent a cursor exactly.
+/// The number of low bits of a cursor that hold the ring position prefix at which the scan resumes. The next
+/// 21 bits identify the cached remainder. That makes 53 bits in total, so languages whose numbers are doubles
+/// can represent a cursor exactly.
 const POSITION_BITS: u32 = 32;
 const REMAINDER_IDS: u64 = 1 << 21;
 
@@ -28,9 +34,9 @@ const REMAINDER_IDS: u64 = 1 << 21;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanSpec {
     pub db: u8,
-    /// The ring position prefix at which the scan ends.
+    /// The ring position prefix at which the scan ends (exclusive).
     pub end: u64,
-    /// The consistency level of its reads.
+    /// The consistency level of the scan's reads.
     pub level: Level,
 }
 
@@ -77,7 +83,8 @@ impl ReadAheadCache {
         keys_max: usize,
     ) -> (Vec<LiveKey>, u64) {
         let mut taken: Vec<LiveKey> = keys.drain(..keys_max.min(keys.len())).collect();
-        // A cursor cannot point between keys with the same position, so they are returned together.
+        // A cursor cannot point between keys with the same position prefix, so such keys are returned
+        // together.
         while let (Some(last), Some(following)) = (taken.last(), keys.front())
             && prefix_of(last) == prefix_of(following)
         {

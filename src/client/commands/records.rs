@@ -1,4 +1,5 @@
-//! The read set of a command that names many keys. A key is read and held once, however often it is named.
+//! Reads the records for a command that names many keys. Each key is read once and its record is kept in
+//! memory once, even if the command names the key several times.
 
 use gyre_storage::{KeyRef, Record};
 use hashbrown::HashMap;
@@ -9,14 +10,14 @@ use crate::client::footprint::Footprint;
 
 /// The records of a command's keys.
 pub struct Records {
-    /// In order of first appearance.
+    /// One record per key, in the order in which the keys are first named.
     distinct: Vec<Record>,
-    /// For each argument, its index in `distinct`.
+    /// For each key argument, the index of its record in `distinct`.
     indexes: Vec<usize>,
 }
 
 impl Records {
-    /// Reads `keys` in the connection's database, and counts their records in `footprint`.
+    /// Reads `keys` in the connection's database, and adds the memory of their records to `footprint`.
     ///
     /// # Errors
     /// A read failed, or the records exceed the memory budget.
@@ -35,7 +36,7 @@ impl Records {
         let indexes = keys.map(index_of).collect();
         let distinct = gather(names, async |key| {
             let record = cx.read(cx.db(), key).await?;
-            // A transaction already counts the memory of its read set.
+            // A transaction already counts the memory of the records that it reads.
             if cx.transaction().is_none() {
                 footprint.add_read(cx, KeyRef::new(cx.db(), key), &record)?;
             }
@@ -44,17 +45,17 @@ impl Records {
         Ok(Records { distinct: distinct.await?, indexes })
     }
 
-    /// The record of each argument.
+    /// The record for each key argument, in argument order. A key that was named twice appears twice.
     pub fn iter(&self) -> impl Iterator<Item = &Record> {
         self.indexes.iter().filter_map(|index| self.distinct.get(*index))
     }
 
-    /// Each key's record once.
+    /// The records without duplicates: one per distinct key.
     pub fn distinct(&self) -> &[Record] {
         &self.distinct
     }
 
-    /// Each key's record once, with the number of times that the key was named.
+    /// The record of each distinct key, with the number of times that the key was named.
     pub fn into_counted(self) -> impl Iterator<Item = (Record, usize)> {
         let mut counts = vec![0; self.distinct.len()];
         for index in self.indexes {

@@ -9,8 +9,8 @@ use gyre_storage::{KeyRef, Record, UnixMillis};
 use crate::client::commands::value::value_bytes;
 use crate::client::commands::{Arguments, CommandContext, CommandResult};
 
-/// `GYRE REPLICAS key`: a map for each replica, the primary first. It only reads, and triggers no read
-/// repair.
+/// `GYRE REPLICAS key`: replies with the key's slot, whether its replicas agree, and a map of fields for each
+/// replica, starting with the primary. The command only reads, and triggers no read repair.
 pub async fn replicas(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let key = args.get(2);
     let states = cx.replicas(cx.db(), key).await?;

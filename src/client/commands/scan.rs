@@ -1,8 +1,10 @@
 //! Iteration over the keys of the whole cluster: SCAN, KEYS, RANDOMKEY.
 //!
-//! Keys are visited in ring order. A cursor consists of a ring position and the ID of the keys that
-//! [`read_ahead`] has cached. A key's position never changes, so a key that exists during the whole scan is
-//! always returned, regardless of other writes and of which nodes the client uses.
+//! Keys are visited in the order of their *ring position prefix*: the first 32 bits of a key's position on
+//! the ring, which consist of its slot and a part of its hash. A cursor consists of the prefix at which the
+//! scan resumes, and an ID under which [`read_ahead`] has cached keys that were read but not yet returned. A
+//! key's position never changes, so a key that exists during the whole scan is always returned, regardless of
+//! other writes and of which nodes the client uses.
 
 use gyre_collections::glob;
 use gyre_protocol::Reply;
@@ -90,7 +92,7 @@ pub async fn randomkey(cx: &CommandContext) -> CommandResult {
     Ok(found.map_or(Reply::Null, Reply::Bulk))
 }
 
-/// Picks one of the first keys in a range of positions at random.
+/// Reads the first few keys whose position prefixes are in `start..end`, and picks one of them at random.
 async fn random_key_in(cx: &CommandContext, start: u64, end: u64) -> Result<Option<Vec<u8>>, CommandError> {
     let mut from = (start < end).then_some(start);
     while let Some(start) = from {

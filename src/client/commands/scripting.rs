@@ -72,14 +72,15 @@ pub async fn exists(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Array(found))
 }
 
-/// `SCRIPT FLUSH [ASYNC|SYNC]`, on all nodes.
+/// `SCRIPT FLUSH [ASYNC|SYNC]`: removes the loaded scripts from all nodes.
 pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
     check_mode(args, "ERR SCRIPT FLUSH only support SYNC|ASYNC option")?;
     cx.flush(DatabaseRange::single(SCRIPTS_DB)).await?;
     Ok(Reply::Ok)
 }
 
-/// Validates the optional `ASYNC` or `SYNC` argument of `SCRIPT FLUSH` and `FUNCTION FLUSH`.
+/// Validates the optional `ASYNC` or `SYNC` argument of `SCRIPT FLUSH` and `FUNCTION FLUSH`. `error` is the
+/// reply to any other argument.
 pub fn check_mode(args: &Arguments, error: &'static str) -> Result<(), CommandError> {
     match (args.len(), args.get(2)) {
         (2, _) => Ok(()),

@@ -1,7 +1,8 @@
 //! Commands on siblings, the concurrently written values of a key: VC.GET, VC.SET, VC.DEL.
 //!
 //! VC.GET returns a causal context with the values. The client treats it as an opaque token, and passes it to
-//! VC.SET or VC.DEL to say which values it has seen. An empty context covers no values.
+//! VC.SET or VC.DEL to say which values it has seen. An empty context says that the client has seen no
+//! values.
 
 use gyre_cluster::rmw::Rmw;
 use gyre_cluster::rmw::context::{BadContext, CausalContext};
@@ -12,7 +13,8 @@ use crate::client::commands::options;
 use crate::client::commands::value::rmw;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 
-/// `VC.GET key`: the context, then the values, newest first. The reply has the same form in RESP2 and RESP3.
+/// `VC.GET key`: replies with the context, followed by an array of the values, newest first. The reply has
+/// the same form in RESP2 and RESP3.
 pub async fn get(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let key = args.get(1);
     let record = cx.read(cx.db(), key).await?;

@@ -9,7 +9,7 @@ use crate::client::slowlog::{SlowEntry, SlowLog};
 /// The default number of entries that `SLOWLOG GET` returns.
 const COUNT_DEFAULT: usize = 10;
 
-/// `SLOWLOG GET [count]`; -1 means all.
+/// `SLOWLOG GET [count]`. A count of -1 returns all entries.
 pub fn get(log: &SlowLog, args: Args<'_>) -> CommandResult {
     if args.len() > 3 {
         return Err(too_many_options(args.arg(0), args.arg(1)));

@@ -36,7 +36,8 @@ pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let looked_up = look_up(cx, sorted.lookups(), &footprint).await?;
     let Some(destination) = &options.store else { return Ok(reply(sorted.into_reply(looked_up))) };
     let values = sorted.values(looked_up);
-    // From here on, `replace` counts the values against the memory budget.
+    // `replace` counts the values against the memory budget itself, so release them from `footprint` to avoid
+    // counting them twice.
     drop(footprint);
     let count = Reply::count(values.len());
     let elements = values.into_iter().map(|value| (Vec::new(), value.unwrap_or_default())).collect();
@@ -45,7 +46,9 @@ pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(count)
 }
 
-/// The first option that makes SORT read other keys, whose names are not known in advance.
+/// The first option in `args` that makes SORT read keys other than the sorted one: `GET`, or `BY` with a
+/// wildcard. The names of those keys are not known in advance, so ACL rules cannot be checked for each of
+/// them.
 fn option_reading_other_keys(args: &[&[u8]]) -> Option<&'static str> {
     let mut rest = args.iter();
     while let Some(option) = rest.next() {

@@ -1,4 +1,5 @@
-//! The stream commands that need more than a plain [`run`](super::collections::run) on their key.
+//! The stream commands that the generic handler for collections, [`run`](super::collections::run), cannot
+//! execute, for example because they block or name several keys.
 //!
 //! `XREAD` and `XREADGROUP` read each of their streams independently, so a later stream may include entries
 //! that were added while an earlier one was being read.
@@ -18,8 +19,8 @@ use crate::client::commands::records::Records;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
-/// Runs `XPENDING`, `XCLAIM` or `XAUTOCLAIM`. They also receive the key as an argument, because their error
-/// messages include it.
+/// Runs `XPENDING`, `XCLAIM` or `XAUTOCLAIM`. Unlike most commands on collections, their implementations
+/// receive the key name as the first argument, because their error messages include that name.
 pub async fn run_with_key_argument(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (name, key) = (args.get(0), args.get(1));
     let argv: Vec<&[u8]> = args.from(1).collect();
@@ -49,7 +50,8 @@ pub async fn subcommand(cx: &CommandContext, args: &Arguments) -> CommandResult 
 pub async fn xread(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let argv: Vec<&[u8]> = args.from(1).collect();
     let request = StreamReadRequest::parse(&argv, false)?;
-    // `$` is resolved only once, so that every retry of a blocked client reads after the same entry.
+    // The ID `$` (the stream's last entry) is resolved only once, so that every retry of a blocked client
+    // asks for the entries that follow the same entry.
     let starts = inspect(cx, &request, |stream, _, start| ReadStart::parse(stream, start)).await?;
     wait(cx, args, &request, async || read_once(cx, &request, &starts).await).await
 }
@@ -131,8 +133,9 @@ async fn deliver_once(
     for (key, start) in &request.streams {
         let args = [key, group, consumer, &count, ack_mode, start];
         let entries = write(cx, key, b"xreadgroup", &args).await?;
-        // New entries (`>`) are delivered only once, so the memory budget must not reject a reply that
-        // contains them.
+        // The group now considers new entries (`>`) delivered, and will not return them as new again. They
+        // are not counted against the memory budget, because an out-of-memory error here would keep the
+        // client from receiving them.
         if *start != b">" {
             footprint.add_value(cx, entries.memory_bytes())?;
         }

@@ -82,7 +82,7 @@ pub async fn getex(cx: &CommandContext, args: &Arguments) -> CommandResult {
         Ok(ExpiryChange::Keep) => get(cx, args).await,
         Ok(expiry) => rmw(cx, args.get(1), Rmw::GetExpire { expiry }).await,
         Err(error) if error == CommandError::SYNTAX => Err(error),
-        // Redis validates the time only if the key exists.
+        // The expiry time is invalid. Like Redis, report that only if the key exists.
         Err(bad_time) if exists(cx, args.get(1)).await? => Err(bad_time),
         Err(_) => Ok(Reply::Null),
     }

@@ -23,16 +23,16 @@ impl Match {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommonSubsequence {
     pub bytes: Vec<u8>,
-    /// The runs it consists of, from the last to the first.
+    /// The runs of equal bytes that make up the subsequence, from the last to the first.
     pub matches: Vec<Match>,
 }
 
-/// How many steps [`longest_common`] takes: the size of its table.
+/// How many steps [`longest_common`] takes: the number of entries in its dynamic programming table.
 pub fn steps(first: &[u8], second: &[u8]) -> u64 {
     (first.len() as u64 + 1).saturating_mul(second.len() as u64 + 1)
 }
 
-/// Whether the table for these strings would take more than `bytes_max` bytes.
+/// Whether the dynamic programming table for these strings would take more than `bytes_max` bytes.
 pub fn is_too_large(first: &[u8], second: &[u8], bytes_max: u64) -> bool {
     steps(first, second).saturating_mul(4) > bytes_max
 }

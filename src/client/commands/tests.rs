@@ -1,4 +1,5 @@
-//! Tests that send immediate commands as a client would, to a node that has not bootstrapped a cluster.
+//! Tests that send commands as a client would, to a node that has not bootstrapped a cluster. They cover only
+//! *immediate* commands: those that the node answers at once from its own state (`Handler::Immediate`).
 
 use std::sync::Arc;
 

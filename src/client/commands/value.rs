@@ -8,14 +8,14 @@ use gyre_storage::{ChunkedString, ElementKind, Elements, Record, UnixMillis, Val
 
 use crate::client::commands::{CommandContext, CommandError, CommandResult, collections};
 
-/// The string in `record` at `now`, with a counter as decimal text. Returns `None` if the key does not exist,
-/// and a `WRONGTYPE` error if it holds a collection.
+/// The string in `record` at `now`. The value of a counter is formatted as decimal text. Returns `None` if
+/// the key does not exist, and a `WRONGTYPE` error if it holds a collection.
 pub fn string_of(record: &Record, now: UnixMillis) -> Result<Option<Cow<'_, [u8]>>, CommandError> {
     record.view(now).map(|view| view.text().ok_or(CommandError::WRONG_TYPE)).transpose()
 }
 
-/// The length of the string in `record` at `now`; 0 if there is none. Does not assemble a string from its
-/// chunks.
+/// The length of the string in `record` at `now`; 0 if there is none. A long string that was modified in
+/// place is stored in chunks, and this function finds its length without concatenating them.
 pub fn string_len(record: &Record, now: UnixMillis) -> usize {
     let assembled = || record.view(now).and_then(ValueView::text).map_or(0, |text| text.len());
     record.text(now).map_or_else(assembled, |text| text.len())
@@ -53,8 +53,8 @@ pub async fn exists(cx: &CommandContext, key: &[u8]) -> Result<bool, CommandErro
     Ok(record.is_live(cx.now()))
 }
 
-/// Reads the string at `key` in the connection's database, and calls `inspect` with it. A chunked string is
-/// not assembled, because `inspect` may need only a part.
+/// Reads the string at `key` in the connection's database, and calls `inspect` with it. If the string is
+/// stored in chunks, they are not concatenated, because `inspect` may need only a few of them.
 pub async fn with_text<R>(
     cx: &CommandContext,
     key: &[u8],
@@ -78,7 +78,7 @@ pub async fn rmw(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> CommandResult
     })
 }
 
-/// Runs a read-modify-write on `key`, and returns the number of keys that it changed.
+/// Runs a read-modify-write on `key`, and returns 1 if it has changed the key, and 0 otherwise.
 pub async fn rmw_count(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> Result<i64, CommandError> {
     Ok(match cx.rmw(cx.db(), key, &rmw).await? {
         RmwReply::Integer(number) => number,

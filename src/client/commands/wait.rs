@@ -1,4 +1,9 @@
 //! `WAIT` and `WAITAOF`, which report how many replicas have this connection's writes.
+//!
+//! The connection keeps a [*receipt*](gyre_cluster::receipt) for each write, which states how many replicas
+//! had acknowledged the write when the receipt was issued. The worker that coordinated the write counts later
+//! acknowledgments in a table, its *ledger*. These commands poll the ledgers to bring the receipts up to
+//! date.
 
 use std::time::Duration;
 
@@ -12,15 +17,17 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 use crate::client::connection::Connection;
 use crate::client::rpc;
 
-/// The first and the longest pause between two queries of a [receipt ledger](gyre_cluster::receipt). Each
-/// pause is twice as long as the one before.
+/// The first and the longest pause between two queries of a ledger. Each pause is twice as long as the one
+/// before.
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(16);
-/// How long WAIT waits for a newer count when the known count already suffices.
+/// How long WAIT waits for a ledger's current acknowledgment count if the receipts already show as many
+/// replicas as the client has asked for.
 const OPTIONAL_REFRESH_MAX: Duration = Duration::from_millis(10);
 
 /// `WAIT replicas milliseconds`: waits until that many replicas have every write of this connection, and
-/// returns how many do. This node counts if it is a replica, whereas Redis does not count its master.
+/// returns how many do. The count includes this node if it is one of the replicas, whereas Redis does not
+/// count its master.
 pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let wanted = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let time_limit = parse_timeout(args.get(2))?;
@@ -28,9 +35,9 @@ pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::count(acked))
 }
 
-/// `WAITAOF local replicas milliseconds`: whether this node has synced its log, and how many other replicas
-/// have synced this connection's writes. An acknowledgment implies a sync only with `appendfsync always`, so
-/// with other settings no replica is counted.
+/// `WAITAOF local replicas milliseconds`: returns whether this node has synced its write-ahead log to disk,
+/// and how many other replicas have synced this connection's writes. An acknowledgment implies a sync only
+/// with `appendfsync always`, so with other settings no replica is counted.
 pub async fn waitaof(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let local = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     if !(0..=1).contains(&local) {
@@ -57,10 +64,11 @@ fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
 
 /// How many replicas have acknowledged the least replicated write of this connection. Returns when that count
 /// reaches `wanted`, or after `time_limit`, but at the latest when no more acknowledgments can arrive. If the
-/// connection has not written anything, all live replicas count.
+/// connection has not written anything, returns the number of live replicas.
 async fn acknowledged(cx: &CommandContext, wanted: usize, time_limit: Option<Duration>) -> usize {
-    // A transaction's own writes are not replicated yet, and a script that runs on another node cannot see
-    // its connection's receipts.
+    // The result is 0 in two cases: inside a transaction that has written something, because those writes are
+    // not replicated yet, and in a script that was forwarded from another node, because the receipts are with
+    // the client's connection on that node.
     let has_uncommitted =
         cx.transaction().is_some_and(|own| own.write_set.borrow().written().next().is_some());
     let Some(own) = cx.connection().filter(|_| !has_uncommitted) else { return 0 };
@@ -76,8 +84,9 @@ async fn acknowledged(cx: &CommandContext, wanted: usize, time_limit: Option<Dur
     count()
 }
 
-/// Refreshes the receipts that `connection` has from `ledger`, until they count `wanted` replicas or are
-/// final. Each ledger is polled separately, so that an unresponsive node does not delay the others.
+/// Refreshes the receipts that `connection` has from `ledger`, until they show `wanted` acknowledgments or
+/// their counts can no longer rise. Each ledger is polled separately, so that an unresponsive node does not
+/// delay the others.
 async fn poll(cx: &CommandContext, connection: &Connection, ledger: LedgerId, wanted: usize) {
     let pending = || connection.session.borrow().acknowledgments.of_ledger(ledger);
     let is_enough = || pending().count().is_none_or(|acked| acked >= wanted);

@@ -22,10 +22,11 @@ use crate::client::commands::siblings::{cluster_id, parse_context};
 use crate::client::commands::{CommandContext, CommandError};
 use crate::client::footprint::OUT_OF_MEMORY;
 
-/// The causal context, which a GET returns and a later write sends back
-/// ([`crate::client::commands::siblings`]).
+/// The header with the causal context, which a GET returns and the client sends back with a later write (see
+/// [`crate::client::commands::siblings`]).
 const CONTEXT_HEADER: HeaderName = HeaderName::from_static("gyre-context");
-/// The maximum number of scans for one page. It bounds the work if few keys match the prefix.
+/// The maximum number of scans of the cluster's keys for one `GET /kv` request. It bounds the work if few
+/// keys match the `prefix` parameter.
 const SCANS_MAX: usize = 10;
 const VALUE_TYPE: &str = "application/octet-stream";
 
@@ -51,8 +52,9 @@ impl Caller<'_> {
         Ok((cx, params))
     }
 
-    /// Authorizes `command`, and the commands that a Redis client would send first to select the database and
-    /// consistency level in `params`.
+    /// Checks that the user may run `command`. If `params` has a database or consistency levels other than
+    /// the defaults, also checks that the user may run `SELECT` or `CONSISTENCY`, which a Redis client would
+    /// have to send first.
     fn authorize_with(&self, params: &QueryParams, command: &[&[u8]]) -> Result<(), Problem> {
         if params.db != 0 {
             self.authorize(&[b"select", params.db.to_string().as_bytes()])?;
@@ -219,8 +221,8 @@ async fn delete<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Res
         }
     };
     match cx.rmw(params.db, key, &rmw).await? {
-        // Siblings that the context does not cover remain, so the delete succeeds however many it has
-        // removed.
+        // A delete with a context removes only the siblings that the client has seen. It succeeds even if
+        // none of those are left.
         _ if context.is_some() => no_content(None),
         RmwReply::Integer(0) if condition == Precondition::Always => {
             Err(Problem::new(StatusCode::NOT_FOUND, "the key does not exist"))
@@ -249,7 +251,8 @@ fn context<B>(
     }
 }
 
-/// Protects against CSRF: a page on another site can submit a form without a CORS preflight request.
+/// Rejects a request whose body has the content type of an HTML form. That protects against cross-site
+/// request forgery (CSRF), because a page on another site can submit a form without a CORS preflight request.
 fn reject_forms<B>(request: &Request<B>) -> Result<(), Problem> {
     let content_type =
         request.headers().get(header::CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok());
@@ -266,7 +269,7 @@ fn reject_forms<B>(request: &Request<B>) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Receives the body, which draws on the node's memory budget as it arrives.
+/// Receives the request body, and counts its bytes against the node's memory budget as they arrive.
 async fn read_body(cx: &CommandContext, request: Request<Incoming>) -> Result<Bytes, Problem> {
     let bytes_max = cx.string_bytes_max();
     let too_long = || {
@@ -290,7 +293,7 @@ async fn read_body(cx: &CommandContext, request: Request<Incoming>) -> Result<By
     Ok(Bytes::from_owner(value))
 }
 
-/// A request or response body that draws on the node's memory budget for as long as it exists.
+/// A request or response body that counts against the node's memory budget for as long as it exists.
 struct BudgetedBody {
     bytes: Vec<u8>,
     memory: Reservation,
@@ -327,7 +330,8 @@ fn precondition_failed() -> Problem {
     Problem::new(StatusCode::PRECONDITION_FAILED, "the key does not satisfy If-Match or If-None-Match")
 }
 
-/// Formats `at` as an HTTP date. Later times are clamped to the year 9999, the last that the format supports.
+/// Formats `at` as an HTTP date. The format supports no year after 9999, so any later time is clamped to the
+/// end of that year.
 fn http_date(at: UnixMillis) -> String {
     const LAST_MS: u64 = 253_402_300_799_000;
     let since_epoch = std::time::Duration::from_millis(at.0.min(LAST_MS));

@@ -41,8 +41,8 @@ use crate::net::NetStream;
 use crate::worker::Worker;
 use crate::worker::clients::{ClientPermit, MetricsRenderer};
 
-/// The time limit for receiving the headers of a request, including the wait between requests, and for a read
-/// or write that makes no progress.
+/// The time limit for receiving the headers of a request, measured from the end of the previous request. It
+/// also limits how long a read from the socket or a write to it may make no progress.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The maximum size of the request line and headers: enough for the longest path that hyper accepts (64 KiB)
 /// and the longest causal context.
@@ -51,7 +51,7 @@ const OPENAPI: &str = include_str!("openapi.json");
 
 type HttpResponse = Response<Full<Bytes>>;
 
-/// The HTTP connections of one worker.
+/// The state that the HTTP connections of one worker share.
 #[derive(Default)]
 pub struct HttpState {
     pub requests_in_flight: Cell<usize>,
@@ -116,8 +116,8 @@ impl HttpSession {
         let is_stopping = self.worker.node().stopping.load(Ordering::Acquire);
         let response = if is_stopping { Err(Problem::stopping()) } else { self.route(request).await };
         let mut response = response.unwrap_or_else(Problem::into_response);
-        // Close the connection after a rejected body, because its unread bytes could be mistaken for the next
-        // request.
+        // Close the connection if a request was rejected before its body was read completely, because the
+        // unread bytes could be mistaken for the next request.
         let has_unread_body = has_body
             && response.status().is_client_error()
             && response.status() != StatusCode::PRECONDITION_FAILED;
@@ -165,8 +165,9 @@ impl HttpSession {
         }
     }
 
-    /// Renders on the blocking pool, so that the worker's clients are not delayed. Scrapes run one at a time,
-    /// because they need no authentication and share that pool with disk reads.
+    /// Responds to `GET /metrics`. The metrics are rendered on Tokio's pool of blocking threads, so that the
+    /// worker's clients are not delayed. Only one request is rendered at a time: this endpoint needs no
+    /// authentication, so anyone could otherwise occupy the whole pool, which disk reads need too.
     async fn metrics(&self) -> HttpResponse {
         let render_metrics = Arc::clone(&self.render_metrics);
         let guard = Arc::clone(&self.connections.http.render_lock).lock_owned().await;
@@ -228,7 +229,7 @@ impl HttpSession {
         Ok(Caller { session: self, user: user.id })
     }
 
-    /// The client, for an `ACL LOG` entry.
+    /// A description of the client, for the `client-info` field of an `ACL LOG` entry.
     fn client_info(&self) -> Vec<u8> {
         format!("addr={} lib-name=http", self.client_ip).into_bytes()
     }
@@ -241,7 +242,8 @@ struct Caller<'a> {
 }
 
 impl Caller<'_> {
-    /// Checks that the user may currently send `request`, the Redis command that has the same effect.
+    /// Checks that the user's current ACL rules allow `request`, which is the Redis command that is
+    /// equivalent to the HTTP request.
     fn authorize(&self, request: &[&[u8]]) -> Result<(), Problem> {
         let (node, users) = (self.session.worker.node(), &self.session.connections.shared.users);
         let Some(user) = users.restrictions(self.user) else { return Ok(()) };

@@ -28,8 +28,8 @@ impl Problem {
     }
 
     pub fn unauthorized() -> Problem {
-        // Bearer tokens are accepted too, but Chromium does not prompt for a password if one header lists
-        // both schemes.
+        // The header offers only the `Basic` scheme, although `Bearer` is accepted too, because Chromium does
+        // not prompt for a password if one header lists both schemes.
         let header = Some((header::WWW_AUTHENTICATE, "Basic realm=\"gyre\""));
         Problem { header, ..Problem::new(StatusCode::UNAUTHORIZED, "missing or wrong user name or password") }
     }

@@ -31,6 +31,7 @@ pub struct QueryParams {
     pub ttl_ms: Option<u64>,
     pub prefix: Vec<u8>,
     pub cursor: u64,
+    /// The `limit` parameter: the requested number of keys in a page.
     pub keys_max: usize,
 }
 
@@ -182,8 +183,8 @@ pub fn is_ip_or_localhost(host: &str) -> bool {
     name.eq_ignore_ascii_case("localhost") || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
-/// The user name and password in a `Basic` or `Bearer` authorization header. A bearer token is the password
-/// of the user `default`, which is also the user if the name is empty.
+/// The user name and password in a `Basic` or `Bearer` authorization header. A bearer token is treated as the
+/// password of the user `default`. An empty user name in a `Basic` header also means `default`.
 pub fn credentials(header: &HeaderValue) -> Option<(Vec<u8>, Vec<u8>)> {
     let header = header.as_bytes();
     let (scheme, token) = header.split_at(header.iter().position(|&byte| byte == b' ')?);

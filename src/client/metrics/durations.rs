@@ -22,7 +22,8 @@ impl DurationRecorder {
     /// Records one duration.
     #[inline]
     pub fn record(&self, micros: u64) {
-        // Buckets end just below a power of two, but queries use it as an inclusive bound, so subtract one.
+        // Queries ask how many durations were at most 2^k, but the histogram's buckets end at 2^k - 1.
+        // Storing each duration minus one makes the two bounds coincide.
         let value = micros.saturating_sub(1).min(u64::from(u32::MAX));
         self.0.increment(value).expect("the histogram covers the range of u32");
     }
@@ -44,8 +45,9 @@ impl Default for DurationHistogram {
     }
 }
 
-/// The serialized form: the count of each bucket. Nodes exchange histograms of only a few seconds, so `u32`
-/// is enough, and sums of such counts cannot overflow a `u64`.
+/// The serialized form: the count of each bucket. The histograms that nodes exchange cover only the calls of
+/// the last few seconds, so a count fits in a `u32`. That limit also keeps the receiver from overflowing a
+/// `u64` when it adds up the counts.
 impl From<DurationHistogram> for Vec<u32> {
     fn from(durations: DurationHistogram) -> Vec<u32> {
         durations.0.as_slice().iter().map(|count| u32::try_from(*count).unwrap_or(u32::MAX)).collect()

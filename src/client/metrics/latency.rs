@@ -24,7 +24,7 @@ pub struct LatencyEvent {
     pub max_ms: u64,
 }
 
-/// The latency spikes of a node. The lock is taken only for an event that reaches
+/// The latency spikes of a node. Recording an event takes the lock only if the event's duration reaches
 /// `latency-monitor-threshold`.
 #[derive(Debug, Default)]
 pub struct LatencyMonitor {

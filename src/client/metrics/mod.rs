@@ -22,9 +22,10 @@ pub use durations::DurationHistogram;
 use durations::DurationRecorder;
 use latency::LatencyMonitor;
 
-/// Maximum number of distinct error codes in INFO, as in Redis. Further codes are not counted.
+/// Maximum number of distinct error codes in INFO, as in Redis. Once it is reached, new codes are not
+/// counted, except for those in [`SERVER_ERROR_CODES`].
 const ERROR_CODES_MAX: usize = 128;
-/// A longer error code, which only a script can produce, is truncated.
+/// The maximum length of an error code. A longer code, which only a script can produce, is truncated.
 const ERROR_CODE_CHARS_MAX: usize = 32;
 /// The error codes that the server itself produces. Scripts can reply with any other text.
 const SERVER_ERROR_CODES: &[&str] = &[
@@ -48,7 +49,7 @@ const SERVER_ERROR_CODES: &[&str] = &[
     "WRONGPASS",
     "WRONGTYPE",
 ];
-/// Minimum interval between two updates of the rates.
+/// Minimum interval between two computations of the per-second rates ([`ClientRates`]).
 const RATE_INTERVAL_MS_MIN: u64 = 1_000;
 
 /// All statistics of a node.
@@ -64,6 +65,7 @@ pub struct Metrics {
 
 /// The counters of one worker.
 struct WorkerCounters {
+    /// Whether [`Metrics::worker`] has handed out the [`WorkerMetrics`] that writes to these counters.
     is_claimed: AtomicBool,
     commands: Vec<CommandCounters>,
     bytes_in: AtomicU64,
@@ -108,7 +110,7 @@ pub struct CommandStats {
     pub latency: DurationHistogram,
 }
 
-/// Sums over all commands.
+/// Totals of the client traffic, summed over all commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientTotals {
     pub commands: u64,
@@ -210,7 +212,7 @@ impl Metrics {
         }
     }
 
-    /// Claims the counters of worker `index`.
+    /// Returns the handle through which worker `index` updates its counters. It can be claimed only once.
     ///
     /// # Panics
     /// If the worker does not exist or has already claimed its counters: two writers would lose counts.
@@ -242,8 +244,8 @@ impl Metrics {
         self.errors.lock().iter().map(|(code, count)| (code.clone(), *count)).collect()
     }
 
-    /// Error replies by code for `/metrics`, which needs no authentication. Custom codes from scripts could
-    /// contain data, so they are summed as `OTHER`.
+    /// Error replies by code for `/metrics`, which needs no authentication. A script can put stored data into
+    /// its own error codes, so such codes are not revealed, and are counted together as `OTHER`.
     pub fn public_errors(&self) -> BTreeMap<&'static str, u64> {
         let mut counts = BTreeMap::new();
         for (code, count) in &*self.errors.lock() {
@@ -270,7 +272,7 @@ impl Metrics {
         changed
     }
 
-    /// Sums since the last CONFIG RESETSTAT.
+    /// The totals of all workers since the last CONFIG RESETSTAT.
     pub fn totals(&self) -> ClientTotals {
         let (current, earlier) = (self.totals_since_start(), self.reset_baseline.lock().totals);
         ClientTotals {
@@ -291,8 +293,8 @@ impl Metrics {
         )
     }
 
-    /// The average rates since they were last computed. They are recomputed at most once a second. `now_ms`
-    /// comes from any monotonic clock.
+    /// The per-second rates, averaged over the time since the previous computation. If that was less than a
+    /// second ago, returns the previous result. `now_ms` may come from any monotonic clock.
     pub fn rates(&self, now_ms: u64) -> ClientRates {
         let mut last = self.rates.lock();
         let (earlier_ms, earlier, rates) = *last;
@@ -335,7 +337,7 @@ impl Metrics {
         table::all().iter().map(sum).collect()
     }
 
-    /// Sums since startup.
+    /// The totals of all workers since startup.
     pub fn totals_since_start(&self) -> ClientTotals {
         let mut totals = ClientTotals::default();
         for counters in &self.per_worker {

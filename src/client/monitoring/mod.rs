@@ -1,5 +1,6 @@
-//! Cluster-wide monitoring from any node: the [`overview`], which combines a [`report`] from each node,
-//! `GYRE ALL`, and [`monitor`].
+//! Three ways to monitor the whole cluster from any node: the [`overview`] combines a [`report`] from each
+//! node, `GYRE ALL` runs a diagnostic command on each node, and [`monitor`] streams the commands that all
+//! nodes receive.
 //!
 //! The node that receives the request queries all others over the existing peer links. Data is collected only
 //! on demand.
@@ -21,12 +22,16 @@ use crate::client::connections::Connections;
 use crate::client::{rpc, table, transaction_request};
 use crate::worker::Worker;
 
-/// The first argument of every monitoring RPC. The second is one of the next three constants.
+/// The first argument of every monitoring RPC. The second argument is the request type: one of the three
+/// constants below.
 pub const MONITORING_RPC: &[u8] = b"monitoring";
+/// Requests the node's [`report`].
 const REPORT_REQUEST: &[u8] = b"report";
-/// Followed by the RESP version of the reply, and the command to run.
+/// Asks the node to run a command for `GYRE ALL`. The further arguments are the RESP version of the reply,
+/// and the command.
 const COMMAND_REQUEST: &[u8] = b"command";
-/// Followed by the ID of a `MONITOR` client.
+/// Requests the output lines that the node has buffered for a `MONITOR` client. The next argument is that
+/// client's monitor ID.
 const LINES_REQUEST: &[u8] = b"lines";
 
 /// How long to wait for a node's response.
@@ -54,8 +59,8 @@ pub async fn run_on_all_nodes(cx: &CommandContext, args: &Arguments) -> CommandR
     Ok(Reply::Map(responses.collect()))
 }
 
-/// Sends `request` to all members, including this node. Returns them sorted by address, each with its
-/// response, or `None` if it has not responded in time.
+/// Sends `request` to all members, including this node. Returns the members sorted by address, each with its
+/// response. The response is `None` if the member has not responded in time.
 async fn query_all_nodes(cx: &CommandContext, request: &[&[u8]]) -> Vec<(Member, Option<Vec<u8>>)> {
     let local_node = cx.node();
     let mut members = match (**local_node.topology.load()).as_ref() {

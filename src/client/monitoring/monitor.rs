@@ -1,8 +1,9 @@
 //! `MONITOR`: streams the commands that the clients of all nodes send.
 //!
-//! A monitor polls every node for new lines, and a node buffers lines for each monitor that has polled
-//! recently. No registration is therefore needed when nodes or monitors come and go. Pub/sub is not used,
-//! because any client that may subscribe to `*` could then read the commands.
+//! A *monitor* is a client that has sent `MONITOR`, and its output has one *line* per command. The monitor's
+//! node polls every node for new lines, and each node buffers lines for every monitor on whose behalf it was
+//! polled recently. Monitors therefore need not register or unregister, even when nodes join or restart. The
+//! lines are not sent by pub/sub, because any client that may subscribe to `*` could then read the commands.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -23,16 +24,17 @@ use crate::worker::Tick;
 use crate::worker::node::{Node, wall_us};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A monitor's buffer is freed if it has not polled for this long. The timeout is generous, because a poll
-/// may be delayed by another node.
+/// A monitor's buffer is freed if it has not been polled for this long. The timeout is generous, because each
+/// poll waits for the responses of all nodes, so one slow node delays the next poll of all others.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Once a monitor's buffer has this size, further commands are dropped and only counted.
+/// Once a monitor's buffer has this size, the lines of further commands are dropped, and only their number is
+/// reported.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 
 /// The buffers of the monitors that poll this node, by monitor ID.
 #[derive(Default)]
 pub struct Monitors {
-    /// Whether there are any monitors. Lets commands skip the lock if there are none.
+    /// Whether there are any monitors. If there are none, commands need not lock `buffers`.
     is_active: AtomicBool,
     buffers: Mutex<HashMap<Vec<u8>, MonitorBuffer>>,
 }
@@ -78,7 +80,7 @@ impl Monitors {
     }
 }
 
-/// `MONITOR`. Replies once all live nodes have started to buffer their commands.
+/// `MONITOR`. Replies once all live nodes have started to buffer lines for this monitor.
 pub async fn monitor(cx: &CommandContext) -> CommandResult {
     let monitor_id = rand::random();
     let current_id = cx.with_immediate_context(|cx| {
@@ -93,7 +95,7 @@ pub async fn monitor(cx: &CommandContext) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// Sends the client lines until it disconnects, sends RESET, or loses the permission for MONITOR.
+/// Sends new lines to the monitor until it disconnects, sends RESET, or loses the permission to run MONITOR.
 async fn stream_lines(cx: CommandContext, monitor_id: u64) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -137,7 +139,8 @@ impl Session {
         dispatch
     }
 
-    /// As in Redis, unknown, forbidden and administrative commands are not reported.
+    /// Adds a line for the command `args` to the buffer of every monitor. As in Redis, unknown, forbidden and
+    /// administrative commands are not reported.
     #[cold]
     fn send_to_monitors(&self, args: Args<'_>, now: MonoMicros) {
         let Ok(command) = table::resolve(args) else { return };

@@ -26,6 +26,7 @@ pub struct Overview {
     pub state: String,
     pub reason: String,
     pub warnings: Vec<String>,
+    /// The number of replicas of each key.
     pub replicas: usize,
     /// A description of the ring transition in progress, if any.
     pub transition: Option<String>,
@@ -36,22 +37,24 @@ pub struct Overview {
     /// Each command's name and traffic, the most frequent first.
     pub commands: Vec<(String, TrafficStats)>,
     pub hot_keys: Vec<HotKeyStats>,
-    /// The newest first.
+    /// The entries of all nodes' slow logs, the newest first.
     pub slow_commands: Vec<SlowCommand>,
 }
 
-/// One member.
+/// The overview's entry for one member of the cluster.
 #[derive(Default, Serialize, Deserialize)]
 pub struct NodeOverview {
     pub id: String,
     pub address: String,
     pub rack: Option<String>,
+    /// The version of Gyre that the node runs.
     pub version: String,
     /// The node's problem if it has one, such as `down`. Otherwise its membership state, such as `active`.
     pub state: String,
     /// The percentage of slots for which the node is a replica.
     pub ownership_percent: f64,
-    /// The node's streaming progress in a ring transition; `None` if it has nothing left to receive.
+    /// The percentage of its new data that the node has received in the current ring transition; `None` if it
+    /// has nothing left to receive.
     pub streamed_percent: Option<u64>,
     pub traffic: TrafficStats,
     /// `None` if the node has not responded.

@@ -1,5 +1,5 @@
 //! One node's report for the [overview](super::overview). It is sent as JSON, so fields can be added without
-//! breaking other versions.
+//! breaking nodes that run another version of Gyre.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,11 +14,14 @@ use crate::client::commands::info::process::ProcessStats;
 use crate::client::metrics::{CommandStats, DurationHistogram, Metrics};
 use crate::client::slowlog;
 
-/// Rates are measured between two requests. A request within this interval gets the previous rates.
+/// Rates are computed from two samples of the counters: one for the current report, and one that was taken
+/// for the previous report. If the previous sample is younger than this, the previous rates are reported
+/// again.
 const WINDOW_MIN: Duration = Duration::from_millis(900);
-/// An older sample is too stale to compute current rates from.
+/// If the previous sample is older than this, it is discarded, because the rates would not describe the
+/// current load.
 const WINDOW_MAX: Duration = Duration::from_secs(10);
-/// The sampling interval if there is no recent sample.
+/// If there is no usable previous sample, two new samples are taken this far apart.
 const INITIAL_WINDOW: Duration = Duration::from_millis(200);
 /// The maximum number of hot keys, and of slow commands, in a report.
 const ENTRIES_MAX: usize = 32;
@@ -29,7 +32,8 @@ pub(super) struct NodeReport {
     pub load: NodeLoad,
     pub warnings: Vec<String>,
     pub commands: Vec<CommandTraffic>,
-    /// Each with the hash of its key, which identifies it even if a long name was truncated.
+    /// The statistics of each hot key, with the hash of the key's full name. The hash identifies the key even
+    /// if the name in the statistics was truncated.
     pub hot_keys: Vec<(u64, HotKeyStats)>,
     pub slow_commands: Vec<SlowCommand>,
 }
@@ -40,13 +44,13 @@ pub(super) struct NodeReport {
 pub struct NodeLoad {
     pub uptime_seconds: u64,
     pub clients: usize,
-    /// 100 is one core.
+    /// The CPU usage of the process. A value of 100 means one fully used CPU core.
     pub cpu_percent: f64,
     pub memory_bytes: u64,
     /// The size of SST files and memtables, which approximates the disk usage.
     pub data_bytes: u64,
     pub disk_free_bytes: u64,
-    /// The number of hints: a key counts once for each node that has missed it.
+    /// The number of hints: a key counts once for each replica that has missed a write to it.
     pub hints: u64,
     /// The time since the least recently repaired slot completed anti-entropy; `None` if there are no other
     /// replicas.
@@ -119,7 +123,8 @@ impl NodeReport {
     }
 }
 
-/// Converts counters into rates on demand.
+/// Computes per-second rates from the node's counters when a report is requested. Stores the previous sample
+/// of the counters, and the rates that were computed then.
 #[derive(Default)]
 pub struct RateMeter(Mutex<Option<(Arc<Sample>, NodeRates)>>);
 

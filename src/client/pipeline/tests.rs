@@ -1,4 +1,4 @@
-//! Tests of reply order, of which commands may overlap, and of the memory that replies take.
+//! Tests the order of replies, which commands may be in flight together, and how much memory replies may use.
 
 use gyre_protocol::MemoryBudget;
 use gyre_storage::{Hlc, Record, Version};

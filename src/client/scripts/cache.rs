@@ -4,17 +4,20 @@ use gyre_scripting::{ScriptSource, Sha};
 use gyre_storage::Hlc;
 use lru::LruCache;
 
-/// The number of scripts from EVAL that a node keeps, as in Redis 7.4.
+/// The maximum number of scripts from EVAL that a node keeps, as in Redis 7.4.
 pub const EVALUATED_MAX: usize = 500;
-/// The maximum total size of the scripts in each of the cache's two partitions.
+/// The maximum total size of the scripts in each of the cache's two partitions. One partition holds the
+/// scripts from EVAL, and the other holds those from SCRIPT LOAD.
 const PARTITION_BYTES_MAX: usize = 64 << 20;
 
-/// The command that introduced a script.
+/// The command with which a client sent a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Provenance {
-    /// EVAL. The script exists only in the caches of nodes, and is lost once all of them have evicted it.
+    /// EVAL. The script exists only in the caches of nodes, and is lost once all of those caches have evicted
+    /// it.
     Evaluated,
-    /// SCRIPT LOAD. The script is stored in the cluster, and is read again after an eviction.
+    /// SCRIPT LOAD. The script is stored in the cluster as a replicated key, so a node that has evicted it
+    /// from its cache can read it again.
     Loaded,
 }
 
@@ -57,12 +60,14 @@ impl ScriptCache {
         self.flushed_at
     }
 
-    /// The script `sha`, which becomes the most recently used one.
+    /// Returns the script whose SHA-1 is `sha`, and marks it as the most recently used one.
     pub fn get(&mut self, sha: Sha) -> Option<ScriptSource> {
         self.loaded.sources.get(&sha).or_else(|| self.evaluated.sources.get(&sha)).cloned()
     }
 
-    /// Adds `source`, unless a SCRIPT FLUSH later than `flushed_at` has removed it since it was obtained.
+    /// Adds `source`. `flushed_at` is the time of the latest SCRIPT FLUSH that was known when the caller
+    /// obtained the script. If the cache has applied a later flush, the script is not added, because that
+    /// flush has deleted it.
     pub fn insert(&mut self, source: &ScriptSource, provenance: Provenance, flushed_at: Hlc) {
         self.apply_flush(flushed_at);
         match provenance {

@@ -1,8 +1,8 @@
 //! Storage and execution of Lua scripts and functions.
 //!
-//! A script runs on the worker that runs its transaction ([`runner`]). [`sources`] finds its text, and
-//! [`running`] registers it so that it can be stopped from any node. Function libraries are stored as a hash
-//! in a database that no client can select.
+//! Every script is part of a transaction, and [`runner`] runs it on the worker that runs this transaction.
+//! [`sources`] finds the text of a script. [`running`] keeps a list of the running scripts, so that they can
+//! be stopped from any node. Function libraries are stored as a hash in a database that no client can select.
 
 mod cache;
 mod requests;
@@ -32,8 +32,9 @@ use crate::client::table::{self, Handler};
 use crate::client::transaction_request;
 use crate::worker::node::Node;
 
-/// The internal databases for function libraries, and for scripts (keyed by their SHA-1).
+/// The internal database that stores the function libraries.
 pub const FUNCTIONS_DB: u8 = 254;
+/// The internal database that stores the scripts from SCRIPT LOAD. The key of a script is its SHA-1.
 pub const SCRIPTS_DB: u8 = 255;
 
 /// Whether `db` is a database for clients, rather than an internal one.
@@ -54,7 +55,8 @@ pub struct Scripts {
 }
 
 impl Scripts {
-    /// Locks the cache, after applying the latest SCRIPT FLUSH that `node` knows.
+    /// Locks the cache and returns it. First empties the cache if `node` has recorded a SCRIPT FLUSH that the
+    /// cache does not reflect yet.
     pub fn cache(&self, node: &Node) -> MutexGuard<'_, ScriptCache> {
         let mut cache = self.cache.lock();
         cache.apply_flush(node.store.flush_version(SCRIPTS_DB).hlc);
@@ -145,7 +147,7 @@ async fn call_command(
         Err(_) => {
             return Reply::error(match table::lookup(arguments.get(0)) {
                 None => "ERR Unknown Redis command called from script",
-                // A subcommand that Gyre does not have.
+                // The command exists, but Gyre does not have the requested subcommand.
                 Some(container)
                     if matches!(container.handler, Handler::Subcommands) && arguments.len() > 1 =>
                 {
@@ -164,7 +166,8 @@ async fn call_command(
     if is_read_only && command.flags.contains("write") {
         return Reply::error("ERR Write commands are not allowed from read-only scripts.");
     }
-    // As in Redis, `max-data` does not interrupt a script that has already written.
+    // Once a script has written, its further commands are allowed even if the node exceeds `max-data`. Redis
+    // treats `maxmemory` in the same way.
     if !has_written.get() && is_rejected_by_max_data(cx.node(), command) {
         return Reply::error(MAX_DATA_EXCEEDED);
     }
@@ -187,11 +190,13 @@ pub struct LoadedLibrary {
     pub functions: Vec<FunctionInfo>,
 }
 
-/// The current function libraries. They are parsed again only if their record has changed.
+/// The current function libraries. They are parsed again only if the record of [`LIBRARIES_KEY`], which
+/// stores them, has changed.
 pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandError> {
     let outside_cx = cx.outside_transaction();
-    // A transaction sees the libraries that it has loaded itself. Otherwise they are read outside the
-    // transaction, because all transactions that call functions would conflict on this key.
+    // A transaction that has changed the libraries reads them from its own write set. Any other transaction
+    // reads them with an ordinary, non-transactional read. If that read were part of the transaction, all
+    // transactions that call functions would conflict on `LIBRARIES_KEY`.
     let uncommitted = cx.transaction().and_then(|uncommitted| {
         uncommitted.write_set.borrow().get(KeyRef::new(FUNCTIONS_DB, LIBRARIES_KEY)).cloned()
     });

@@ -18,21 +18,24 @@ use crate::worker::node::Node;
 /// A request to another node. Its reply is empty unless the variant says otherwise.
 #[derive(Debug, PartialEq)]
 pub enum ScriptRequest {
-    /// Caches a script from EVAL. `flushed_at` is the time of the latest SCRIPT FLUSH that the sender knows.
+    /// Asks the receiver to cache a script from EVAL. `flushed_at` is the time of the latest SCRIPT FLUSH
+    /// that the sender has recorded.
     Cache { source: ScriptSource, flushed_at: Hlc },
-    /// Replies with the text of a cached script.
+    /// Asks for the text of a cached script. The reply is empty if the receiver has not cached the script.
+    /// `flushed_at` has the same meaning as in `Cache`.
     Fetch { sha: Sha, flushed_at: Hlc },
-    /// Kills all running scripts. The reply is one byte if there were any.
+    /// Kills all running scripts. The reply is one byte if any script was running, and empty otherwise.
     KillAll,
-    /// Kills the slow scripts of a transaction whose client has disconnected.
+    /// Kills the scripts of a transaction whose client has disconnected, but only those that have run for at
+    /// least [`SLOW_AFTER`](super::running::SLOW_AFTER).
     KillAbandoned { txn_id: u64 },
-    /// Replies with the [longest-running](super::running::RunningScripts::longest) script: the milliseconds
-    /// since its start in 8 bytes, big-endian, and its name.
+    /// Asks for the [longest-running](super::running::RunningScripts::longest) script. The reply is the
+    /// number of milliseconds since the script started, as 8 big-endian bytes, followed by the script's name.
     Longest,
 }
 
 impl ScriptRequest {
-    /// The first argument of every such request.
+    /// The first argument of every encoded `ScriptRequest`, which distinguishes it from other RPCs.
     pub const NAME: &[u8] = b"script";
 
     /// Sends the request to `node`. Returns `None` if the node is down or does not reply.
@@ -88,7 +91,7 @@ impl ScriptRequest {
         }
     }
 
-    /// Executes the request on this node and on all others that are up. Returns the replies that are not
+    /// Executes the request on this node and on all other nodes that are up. Returns the replies that are not
     /// empty.
     pub async fn broadcast(&self, cx: &CommandContext) -> Vec<Vec<u8>> {
         let local = self.serve(cx.node(), &cx.shared().scripts);

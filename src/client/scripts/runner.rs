@@ -1,4 +1,4 @@
-//! Runs a script on a worker, in slices, so that the worker keeps serving other clients.
+//! Runs a script on a worker, in short time slices, so that the worker keeps serving other clients.
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
@@ -12,19 +12,20 @@ use tokio::sync::{Mutex, Semaphore};
 use super::running::{RunningScript, SLOW_AFTER, StopReason};
 use crate::client::commands::{CommandContext, CommandError, REDIS_VERSION};
 
-/// The number of scripts that a worker runs at a time. Further ones wait.
+/// The maximum number of scripts that a worker runs at a time. Additional scripts wait until one ends.
 const RUNNING_MAX: usize = 64;
-/// The number of idle interpreters that a worker keeps.
+/// The maximum number of idle interpreters that a worker keeps for reuse.
 const IDLE_MAX: usize = 8;
 /// A script that keeps calling commands yields to the event loop at this interval.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 
-/// The interpreters of one worker.
+/// The Lua interpreters of one worker.
 pub struct Interpreters {
     idle: RefCell<Vec<Interpreter>>,
     permits: Semaphore,
-    /// Held while a script yields, so that one event-loop iteration resumes one long script and not all of
-    /// them.
+    /// A script holds this lock while it yields to the event loop. Long-running scripts therefore take turns:
+    /// each iteration of the event loop resumes only one of them, so that together they delay the worker's
+    /// other clients no more than a single script does.
     yielding: Mutex<()>,
 }
 
@@ -60,11 +61,11 @@ impl Interpreters {
 
 /// Runs `call` until it ends. `execute` runs each command that the script calls.
 ///
-/// A script that is [stopped](super::running::StopReason) ends with an error, and its writes in the
-/// transaction of `cx` are discarded.
+/// A script that is [stopped](super::running::StopReason) ends with an error, and the writes that it has made
+/// in the transaction of `cx` are discarded.
 ///
 /// # Errors
-/// No interpreter could be created.
+/// Fails if no interpreter could be created.
 pub async fn run_to_completion(
     cx: &CommandContext,
     call: ScriptCall,
@@ -100,7 +101,8 @@ pub async fn run_to_completion(
     }
 }
 
-/// Stops `script` if it has run for too long or its user was deleted, and logs once that it is slow.
+/// Stops `script` if it has exceeded `script-timeout-ms`. Once the script has run for [`SLOW_AFTER`], also
+/// logs a single warning, and stops the script if the ACL user who started it has been deleted.
 fn supervise(cx: &CommandContext, script: &RunningScript, is_reported: &mut bool) {
     let (elapsed, timeout_ms) = (script.started.elapsed(), cx.node().config.load().script_timeout_ms);
     if timeout_ms > 0 && elapsed >= Duration::from_millis(timeout_ms) {

@@ -12,13 +12,14 @@ use super::ScriptRequest;
 use crate::client::commands::CommandContext;
 use crate::client::transaction_request::TransactionRequest;
 
-/// A script may run this long after its start even if its client has disconnected, because some clients send
-/// a command and close the connection without waiting for the reply.
+/// A script counts as slow once it has run for this long. Until then, it keeps running even if its client has
+/// disconnected, because some clients send a command and close the connection without waiting for the reply.
 pub const SLOW_AFTER: Duration = Duration::from_secs(2);
-/// The interval at which a slow transaction checks whether its client has disconnected.
+/// How often to check whether the client of a transaction with scripts has disconnected. The checks begin
+/// once the transaction has run for [`SLOW_AFTER`].
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Why a script is stopped. Its writes are discarded.
+/// The reason for which a script is stopped. The writes of a stopped script are discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
     Killed,
@@ -28,7 +29,7 @@ pub enum StopReason {
 }
 
 impl StopReason {
-    /// The error reply.
+    /// The error reply of a script that was stopped for this reason.
     pub fn error(self) -> &'static str {
         match self {
             StopReason::Killed => "ERR Error running script: Script killed by user with SCRIPT KILL.",
@@ -46,12 +47,12 @@ impl StopReason {
 /// One running script.
 pub struct RunningScript {
     sha: Sha,
-    /// The name of the function, if it is one.
+    /// The name of the function that FCALL has called; `None` for a plain script.
     function: Option<String>,
-    /// The ID of its [`TransactionRequest`].
+    /// The ID of the [`TransactionRequest`] that the script is part of.
     txn_id: u64,
     pub started: Instant,
-    /// Set by any thread to stop the script at its next step.
+    /// Any thread can set this to stop the script. The script stops the next time that it is resumed.
     pub stop_reason: OnceLock<StopReason>,
 }
 
@@ -105,7 +106,8 @@ impl RunningScripts {
         !all.is_empty()
     }
 
-    /// Stops the script of `txn_id`, if it has run for [`SLOW_AFTER`].
+    /// Stops the script of the transaction `txn_id`, whose client has disconnected, provided that the script
+    /// has run for at least [`SLOW_AFTER`].
     pub fn kill_abandoned(&self, txn_id: u64) {
         for (_, script) in &*self.0.lock() {
             if script.txn_id == txn_id && script.started.elapsed() >= SLOW_AFTER {
@@ -139,7 +141,8 @@ async fn watch_client(cx: &CommandContext, txn_id: u64) {
     }
     drop(disconnect_watch);
     loop {
-        // Keep repeating, because the transaction may still be queued, or may run another script next.
+        // Send the request repeatedly, because the transaction may not have started its script yet, or may
+        // run another script next.
         ScriptRequest::KillAbandoned { txn_id }.broadcast(cx).await;
         tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
     }

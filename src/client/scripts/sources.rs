@@ -1,8 +1,9 @@
 //! Finds the text of a script on whichever node needs it.
 //!
 //! SCRIPT LOAD stores a script in the cluster, as a key of [`SCRIPTS_DB`]. EVAL writes nothing to disk: the
-//! node that runs the script caches it, and sends it to the replicas of that key so that it survives the loss
-//! of the node. EVALSHA looks in the local cache, then in the cluster, then in the caches of all other nodes.
+//! node that runs the script caches it, and sends it to the caches of the nodes that would be the replicas of
+//! such a key, so that the script survives the loss of one node. EVALSHA looks for a script in the local
+//! cache, then in [`SCRIPTS_DB`], and then in the caches of all other nodes.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -21,7 +22,7 @@ use crate::client::rpc;
 /// Compiles and caches the script of an EVAL, so that EVALSHA finds it from now on.
 ///
 /// # Errors
-/// The script does not compile. Nothing is cached then.
+/// Fails if the script does not compile. In that case, nothing is cached.
 pub async fn cache_evaluated(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, CommandError> {
     let flushed_at = match lookup(cx, Sha::of(text)) {
         Ok(source) => return Ok(source),
@@ -39,14 +40,16 @@ pub async fn cache_evaluated(cx: &CommandContext, text: &[u8]) -> Result<ScriptS
     Ok(source)
 }
 
-/// Stores the script of SCRIPT LOAD in the cluster, until SCRIPT FLUSH.
+/// Stores the script of SCRIPT LOAD in the cluster, where it stays until the next SCRIPT FLUSH.
 ///
 /// # Errors
-/// It does not compile, the node exceeds `max-data`, or the write fails.
+/// Fails if the script does not compile, if the script is new and the node exceeds `max-data`, or if the
+/// write fails.
 pub async fn load(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, CommandError> {
     let source = ScriptSource::new(text);
     check_syntax(cx, &source).await?;
-    // Clients load their scripts again after every reconnect, which must not fail on a full node.
+    // A node that exceeds `max-data` rejects only scripts that are not stored yet. Clients load their scripts
+    // again after every reconnect, and those repeated loads must succeed.
     if cx.node().is_over_limit.load(Ordering::Relaxed) && read_stored(cx, source.sha()).await?.is_none() {
         return Err(CommandError::text(MAX_DATA_EXCEEDED));
     }
@@ -59,7 +62,7 @@ pub async fn load(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, Comm
 /// The script with the hexadecimal SHA-1 `sha_hex`; `None` if no live node has it.
 ///
 /// # Errors
-/// No node has it cached, and the stored scripts cannot be read.
+/// Fails if the read from [`SCRIPTS_DB`] fails and no node has the script in its cache.
 pub async fn find(cx: &CommandContext, sha_hex: &[u8]) -> Result<Option<ScriptSource>, CommandError> {
     let Some(sha) = Sha::parse(sha_hex) else { return Ok(None) };
     match lookup(cx, sha) {
@@ -68,7 +71,8 @@ pub async fn find(cx: &CommandContext, sha_hex: &[u8]) -> Result<Option<ScriptSo
     }
 }
 
-/// The script from this node's cache, or else the time of the latest SCRIPT FLUSH.
+/// Looks up a script in this node's cache. On a miss, the `Err` holds the time of the latest SCRIPT FLUSH,
+/// which the caller needs in order to insert the script into the cache later.
 fn lookup(cx: &CommandContext, sha: Sha) -> Result<ScriptSource, Hlc> {
     let mut cache = cx.shared().scripts.cache(cx.node());
     cache.get(sha).ok_or(cache.flushed_at())

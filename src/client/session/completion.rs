@@ -13,7 +13,9 @@ use crate::client::{slowlog, tracking};
 use crate::worker::Tick;
 
 impl Session {
-    /// Completes the operation that starts at `first_sequence`, which may be a batch of several commands.
+    /// Completes an operation of the coordinator, which is either one command or a batch of several.
+    /// `first_sequence` is the sequence number of the operation's first command. For a write, `receipt` says
+    /// how many nodes have acknowledged it, which WAIT needs to know.
     pub fn complete(
         &mut self,
         first_sequence: u32,
@@ -40,15 +42,15 @@ impl Session {
         tick: &mut Tick<'_>,
     ) {
         if let Some((command, started_us)) = self.pipeline.complete(sequence, outcome, tick.now.wall.0) {
-            // Only here is the outcome known to be this connection's, and not that of a closed one with the
-            // same index.
+            // The receipt is recorded only after the pipeline has recognized `sequence`. Before that check,
+            // the outcome could belong to a closed connection that had the same index as this one.
             if let Some(receipt) = receipt {
                 self.acknowledgments.add(receipt);
             }
             let micros = self.record_metrics(command, started_us, tick);
             if slowlog::is_slow(tick.config, micros) {
-                // The fast path does not keep arguments: that would slow down every command, and few are
-                // slow.
+                // This command ran on the fast path (without a task), which does not keep the arguments.
+                // Copying them would slow down every command, and only a few commands reach the slow log.
                 let args = [command.name.to_uppercase().into_bytes(), slowlog::ARGUMENTS_OMITTED.to_vec()];
                 self.log_slow(micros, args.iter().map(Vec::as_slice), tick);
             }
@@ -68,7 +70,8 @@ impl Session {
         }
     }
 
-    /// Completes command `sequence`, which ran as a task, with `reply`.
+    /// Completes the command with the number `sequence`, which ran as a task. The client receives `reply`,
+    /// followed in RESP3 by the `invalidations` for its client-side cache.
     pub fn complete_reply(
         &mut self,
         sequence: u32,
@@ -77,7 +80,8 @@ impl Session {
         arguments: &Arguments,
         tick: &mut Tick<'_>,
     ) {
-        // A subscription change runs alone, so if one was in flight, it is this command.
+        // No other command runs at the same time as a command that sets `is_subscribing`. So if the flag is
+        // set, the command that has set it is the one that completes here.
         self.is_subscribing = false;
         let write = |writer: &mut Writer<'_>| {
             reply.write(writer);
@@ -89,8 +93,8 @@ impl Session {
         self.complete_with(sequence, write, error, arguments, tick);
     }
 
-    /// Completes command `sequence` with the reply that `write` produces. `error` is the reply's text if it
-    /// is an error, and `arguments` are for the slow log.
+    /// Completes the command with the number `sequence`, using the reply that `write` produces. If that reply
+    /// is an error, `error` is its text. `arguments` are for the slow log.
     pub(in crate::client) fn complete_with(
         &mut self,
         sequence: u32,

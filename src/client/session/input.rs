@@ -13,17 +13,19 @@ const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_START: usize = 16 << 10;
 /// An empty read buffer larger than this is freed.
 const IDLE_BUFFER_BYTES_MAX: usize = 256 << 10;
-/// Space for the rest of a large request is allocated at once when it is at most this many times the bytes
-/// received. Growing the buffer later would briefly hold the request twice.
+/// Once the missing part of a large request is at most this many times as long as the part that has arrived,
+/// the buffer grows to the request's full size in one step. Growing a buffer copies its contents, so if it
+/// grew when most of the request had arrived, the request would briefly be in memory twice.
 const PREALLOCATE_DIVISOR: usize = 8;
-/// A connection holds this much input without drawing on the budget.
+/// Only the part of a connection's input that exceeds this size counts toward the node's memory budget.
 const UNCOUNTED_INPUT_BYTES: usize = 1 << 20;
 
 impl Session {
-    /// Grows the read buffer for the rest of the current request, or frees it if it is empty and oversized.
+    /// Grows the read buffer for the rest of the current request, or frees the buffer if it is empty and
+    /// oversized.
     ///
     /// # Errors
-    /// The memory budget is exhausted. The caller must not read from the connection.
+    /// Fails if the memory budget is exhausted. The caller must then not read from the connection.
     pub(in crate::client) fn reserve_input(&mut self) -> Result<(), BudgetExhausted> {
         let (needed_free_bytes, counted) = (self.needed_free_bytes(), self.counted_input_bytes());
         resize(&mut self.input_memory, counted)?;
@@ -39,7 +41,7 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the memory of started requests to the budget.
+    /// Releases the share of the memory budget that was reserved for requests that have now started.
     pub(super) fn release_input(&mut self, now: MonoMicros) {
         if self.input_memory.bytes() > 0 {
             // A client that is still sending a long request is not idle.
@@ -56,20 +58,22 @@ impl Session {
         self.pipeline.write_immediate(|out| Writer::new(out, resp).error(OUT_OF_MEMORY));
     }
 
-    /// Whether its requests or replies draw on the budget.
+    /// Whether any of the node's memory budget is reserved for this connection's requests or replies.
     pub(in crate::client) fn holds_memory(&self) -> bool {
         self.input_memory.bytes() > 0 || self.pipeline.holds_memory()
     }
 
     /// The free space that the next read needs.
     fn needed_free_bytes(&self) -> usize {
-        // A client must not be able to allocate memory just by announcing a length, so until enough of the
-        // request has arrived, the buffer only doubles.
+        // A client must not be able to make the node allocate a lot of memory just by announcing a long
+        // argument. Until enough of the request has arrived (see `PREALLOCATE_RATIO_MAX`), the buffer
+        // therefore only doubles in size.
         let received = self.buffer.len();
         if self.missing_bytes / PREALLOCATE_DIVISOR <= received { self.missing_bytes } else { received }
             .max(READ_BYTES_MIN)
     }
 
+    /// The number of input bytes that count toward the node's memory budget.
     fn counted_input_bytes(&self) -> usize {
         let waiting = self.large_request.as_ref().map_or(0, |request| request.len());
         let queued = self.settings.multi.map_or(0, |multi| multi.bytes);

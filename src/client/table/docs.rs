@@ -1,8 +1,8 @@
 //! `COMMAND DOCS` and the `HELP` subcommands.
 //!
 //! Each entry of the command table describes its arguments in a short notation, such as
-//! `key value [GET] [EX seconds:integer]` (see `syntax.rs`). This module converts it into the nested maps
-//! from which redis-cli builds its hints.
+//! `key value [GET] [EX seconds:integer]` (see `syntax.rs`). This module converts that notation into the
+//! nested maps from which redis-cli builds the syntax hints that it shows while the user types.
 
 use gyre_protocol::{Args, Reply};
 
@@ -69,8 +69,11 @@ fn entry(command: &Command) -> (Reply, Reply) {
     (Reply::text(command.name), Reply::map(pairs))
 }
 
-/// Assigns each key argument the index of the key spec that locates it.
+/// Assigns each key argument the index of the [`KeySpec`] that describes the argument's position in a
+/// request. The n-th key argument gets the n-th spec, not counting specs for derived keys. If there are more
+/// key arguments than specs, the remaining arguments get the last spec.
 struct KeyCounter {
+    /// The number of key arguments that have been assigned a spec so far.
     seen: usize,
     specs: &'static [KeySpec],
 }

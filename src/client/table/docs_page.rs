@@ -1,10 +1,10 @@
-//! Checks that docs/commands.md lists exactly the commands of the table.
+//! Checks that docs/commands.md lists exactly the commands of the command table.
 
 use super::{Command, Group, top_level};
 
 const DOCUMENT: &str = include_str!("../../../docs/commands.md");
 
-/// The sections of the page, in order.
+/// The sections of docs/commands.md, in order.
 const SECTIONS: [(Group, &str); 17] = [
     (Group::String, "Strings and counters"),
     (Group::Bitmap, "Bitmaps"),

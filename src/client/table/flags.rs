@@ -100,7 +100,8 @@ pub(super) const fn categories(text: &'static str) -> FlagSet {
 }
 
 /// Parses the flags of a [`super::KeySpec`]. The first four say whether the command reads (`RO`), modifies
-/// (`RW`), overwrites (`OW`) or removes (`RM`) the keys. Most others say what it does with their data.
+/// (`RW`), overwrites (`OW`) or removes (`RM`) the keys. The next four say what the command does with the
+/// data in those keys. The last three describe the key spec itself.
 pub(super) const fn key_flags(text: &'static str) -> FlagSet {
     let names = &[
         "RO",

@@ -6,8 +6,9 @@ use gyre_protocol::{Args, Reply};
 use super::flags::{FlagSet, key_flags};
 use super::{Command, KeyLocation, KeySpec, all, in_category, lookup, resolve, top_level};
 
-/// The maximum number of names in one `COMMAND INFO` or `COMMAND DOCS`, because each adds kilobytes to the
-/// reply. The limit exceeds the number of commands.
+/// The maximum number of names in one `COMMAND INFO` or `COMMAND DOCS`, because each name adds kilobytes to
+/// the reply. The limit is higher than the number of commands, so a client can still ask for all of them at
+/// once.
 pub(super) const NAMES_MAX: usize = 1_024;
 pub(super) const TOO_MANY_NAMES: &str = "ERR too many command names: the limit is 1024";
 
@@ -58,8 +59,9 @@ fn info(command: &Command) -> Reply {
     ])
 }
 
-/// The first key, last key and step, which Redis reported before it had the more detailed key specs. A
-/// command's key ranges are always adjacent in the table, so they can be merged.
+/// The position of the first key, the position of the last key, and the step between keys. Redis described a
+/// command's keys with only these three numbers before it had key specs ([`KeySpec`]). If a command has
+/// several ranges of keys, they always cover adjacent arguments, so they can be merged into one range.
 fn legacy_range(specs: &[KeySpec]) -> (isize, isize, isize) {
     let position = |index: usize| isize::try_from(index).unwrap_or(0);
     let mut combined = (0, 0, 0);
@@ -140,7 +142,8 @@ pub fn find_by_args(args: Args<'_>) -> Option<&'static Command> {
     if command.has_subcommands() && args.len() > 1 { command.subcommand(args.arg(1)) } else { Some(command) }
 }
 
-/// `COMMAND GETKEYS` and `GETKEYSANDFLAGS` of the request `args`.
+/// The reply of `COMMAND GETKEYS` for the request `args`, or that of `COMMAND GETKEYSANDFLAGS` if
+/// `with_flags` is set.
 pub fn get_keys(args: Args<'_>, with_flags: bool) -> Reply {
     let Some(command) = find_by_args(args) else {
         return Reply::error("ERR Invalid command specified");
@@ -163,7 +166,9 @@ pub fn get_keys(args: Args<'_>, with_flags: bool) -> Reply {
 }
 
 impl Command {
-    /// As [`Command::keys`], but resolves `variable_flags` into the access that this request needs.
+    /// Like [`Command::keys`], but with the exact key flags for this request. The two differ for a key that
+    /// is marked `variable_flags`, which means that the request's options decide whether the key is read,
+    /// written or both.
     pub fn keys_with_access<'a>(&self, args: Args<'a>) -> impl Iterator<Item = (usize, FlagSet)> + use<'a> {
         self.keys(args).map(move |(index, flags)| {
             (index, if flags.contains("variable_flags") { variable_flags(args) } else { flags })

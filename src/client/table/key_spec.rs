@@ -17,14 +17,15 @@ pub struct KeySpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyLocation {
     /// Every `step`-th argument from `start` to the last key. If `last` is not negative, the last key is at
-    /// `start + last`. Otherwise it counts from the end, where -1 is the last argument.
+    /// `start + last`. A negative `last` counts from the end of the request, where -1 is the last argument.
     Range { start: usize, last: isize, step: usize },
-    /// The argument at index `count` gives the number of keys, which follow it.
+    /// The argument at index `count` gives the number of keys. The keys directly follow that argument.
     Counted { count: usize },
     /// One key, after a `keyword` at index `from` or later.
     AfterKeyword { keyword: &'static str, from: usize },
-    /// One key, after a `keyword` among options whose operands are arbitrary. Redis reports this location as
-    /// unknown.
+    /// One key, after a `keyword` that may be anywhere among the options, as in `SORT … STORE key`. The
+    /// operands of the other options can be any text, including the keyword, so a simple search cannot find
+    /// the key. `COMMAND INFO` therefore reports this location as `unknown`, as Redis does.
     AfterKeywordAnywhere { keyword: &'static str },
     /// The first half of the arguments after a `keyword` at index `from` or later. Each key has a counterpart
     /// in the second half, such as a stream ID.
@@ -52,8 +53,8 @@ impl KeySpec {
             KeyLocation::AfterKeyword { keyword, from } => key_range_after(args, keyword, from),
             KeyLocation::AfterKeywordAnywhere { keyword } => key_range_after(args, keyword, 2),
             KeyLocation::FirstHalfAfterKeyword { keyword, .. } => {
-                // GROUP need not be the first option of XREADGROUP, although Redis starts its search after
-                // it.
+                // The search starts at index 1 and ignores `from`. For XREADGROUP, Redis's value of `from`
+                // assumes that `GROUP group consumer` comes first, but the options may be in any order.
                 let found = options(args, 1).find(|index| is(args.arg(*index), keyword));
                 let first = found.map_or(args.len(), |index| index + 1);
                 (first, first + (args.len() - first) / 2, 1)
@@ -65,9 +66,9 @@ impl KeySpec {
     }
 }
 
-/// The options that take operands, in the commands that have keys after a keyword: SORT, GEORADIUS, XREAD and
-/// their variants. They can share one list, because a command rejects any request with an option that it does
-/// not have.
+/// The options that take operands, each with its number of operands. The list covers the commands that have
+/// keys after a keyword: SORT, GEORADIUS, XREAD and their variants. One list serves all of these commands,
+/// because a request that uses an option of a different command is rejected anyway.
 const OPERAND_COUNTS: &[(&str, usize)] = &[
     ("BLOCK", 1),
     ("BY", 1),
@@ -79,8 +80,8 @@ const OPERAND_COUNTS: &[(&str, usize)] = &[
     ("STOREDIST", 1),
 ];
 
-/// The indexes of the option keywords from `from` on. Operands are skipped, because a client can give a
-/// consumer, a pattern or a key the name of a keyword.
+/// The indexes of the option keywords from `from` on. Operands are skipped, because an operand such as a
+/// consumer name, a pattern or a key may be spelled like a keyword.
 fn options(args: Args<'_>, from: usize) -> impl Iterator<Item = usize> {
     let next = move |index: &usize| {
         let operands = OPERAND_COUNTS.iter().find(|(option, _)| is(args.arg(*index), option));
@@ -89,14 +90,16 @@ fn options(args: Args<'_>, from: usize) -> impl Iterator<Item = usize> {
     std::iter::successors(Some(from), next).take_while(move |index| *index < args.len())
 }
 
-/// The operand of the last occurrence of the option `keyword`, as a range of one index: (start, end, step).
+/// The operand of the last occurrence of the option `keyword`, as a range `(start, end, step)` that contains
+/// only the operand's index. The range is empty if the option is absent.
 fn key_range_after(args: Args<'_>, keyword: &str, from: usize) -> (usize, usize, usize) {
     let found =
         options(args, from).filter(|index| index + 1 < args.len() && is(args.arg(*index), keyword)).last();
     found.map_or((0, 0, 1), |index| (index + 1, index + 2, 1))
 }
 
-/// A key spec with [`KeyLocation::Range`]. Here and below, `flags` are separated by spaces.
+/// A key spec with [`KeyLocation::Range`]. In this function and the following ones, `flags` is a list of key
+/// flags that are separated by spaces.
 pub(super) const fn keys(start: usize, last: isize, step: usize, flags: &'static str) -> KeySpec {
     KeySpec { location: KeyLocation::Range { start, last, step }, flags: key_flags(flags) }
 }
@@ -187,7 +190,8 @@ mod tests {
         assert!(indexes_of(store, "SORT k GET STORE d").is_empty());
     }
 
-    /// Every request that consists of `start` and up to `count_max` of `tokens`.
+    /// Every request that consists of `start`, followed by one to `count_max` words from `tokens`. Words may
+    /// repeat.
     fn requests(start: &str, tokens: &[&str], count_max: usize) -> Vec<String> {
         let (mut all, mut longest) = (Vec::new(), vec![start.to_owned()]);
         for _ in 0..count_max {
@@ -200,8 +204,9 @@ mod tests {
         all
     }
 
-    /// Asserts that the ACL checks every key that the command accesses. `accessed` finds those keys with the
-    /// command's own parser.
+    /// Asserts that the key specs find every key that each of the `requests` accesses. A key that they missed
+    /// would escape the ACL check. `accessed` finds the accessed keys with the command's own parser, and
+    /// returns `None` for a request that is invalid or has no such keys.
     fn assert_all_keys_are_found(requests: &[String], accessed: impl Fn(&[&[u8]]) -> Option<Vec<Vec<u8>>>) {
         let mut valid = 0;
         for request in requests {

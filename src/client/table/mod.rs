@@ -1,7 +1,8 @@
 //! The command table. Each entry defines a command's name, arguments, keys and handler.
 //!
 //! To add a command, add an entry to [`definitions`], and a handler with tests to
-//! [`crate::client::commands`]. The test in `docs_page.rs` then prints what to add to docs/commands.md.
+//! [`crate::client::commands`]. The test in `docs_page.rs` then fails, and prints what to add to
+//! docs/commands.md.
 //!
 //! [`resolve`] finds the command for a request and checks its arity. [`introspect`] and [`docs`] build the
 //! replies of `COMMAND` from the table.
@@ -41,7 +42,7 @@ use crate::client::session::Dispatch;
 /// How a command is run, after its arity has been checked.
 #[derive(Clone, Copy)]
 pub enum Handler {
-    /// The command is only a container, and its subcommands have the handlers.
+    /// The command only groups subcommands, as `CONFIG` does. Each subcommand has its own handler.
     Subcommands,
     /// Runs synchronously when the request is parsed. It may read or change the state of the connection or
     /// this node, but contacts no replica.
@@ -57,7 +58,8 @@ pub struct Command {
     /// The name in lowercase. A subcommand's name includes its container, as in `config|get`.
     pub name: &'static str,
     pub handler: Handler,
-    /// Starts the command's common forms without a task ([`crate::client::fast_path`]).
+    /// An optional, faster handler that starts the command's common forms without spawning a task (see
+    /// [`crate::client::fast_path`]). If it returns `None`, `handler` runs the request.
     pub fast_path: Option<fn(FastPathRequest<'_, '_>) -> Option<Dispatch>>,
     /// The number of arguments, including the names of the command and subcommand. A negative value `-n`
     /// means at least `n`.
@@ -69,25 +71,27 @@ pub struct Command {
     tips: &'static [&'static str],
     /// Which arguments are keys.
     keys: &'static [KeySpec],
-    /// Whether the command waits on purpose, like WAIT, so that its duration is not reported as slow.
+    /// Whether the command is never reported as slow, because it waits on purpose, as WAIT does.
     pub is_latency_exempt: bool,
-    /// Whether the command affects more than the keys that it names, so that no other command of its
-    /// connection may run concurrently.
+    /// Whether the command must run alone on its connection, even if a request names only one key. This is
+    /// set for commands that affect more than the keys that they name.
     pub is_barrier: bool,
     group: Group,
     /// The Redis version that introduced the command, or the Gyre version for Gyre's own commands.
     since: &'static str,
     /// A one-line description.
     summary: &'static str,
-    /// The time complexity on one node, once the key is in its row cache. Each text defines its own
-    /// variables.
+    /// The time complexity on one node, assuming that the key is in that node's row cache. The text says what
+    /// its variables mean, as in "O(N) for N fields".
     complexity: &'static str,
     /// Set if the command is deprecated.
     deprecated: Option<Deprecation>,
     /// The arguments, in the notation of [`syntax`].
     arguments: &'static str,
-    /// Set when the table is built: the command's index in it, and the number of subcommands that follow.
+    /// The command's index in the table. It is set when the table is built.
     index: usize,
+    /// The number of subcommands, which directly follow the command in the table. It is set when the table is
+    /// built.
     subcommands: usize,
 }
 
@@ -216,7 +220,7 @@ impl Command {
         self.group == Group::Connection
     }
 
-    /// Whether the command runs immediately after MULTI, instead of being queued for EXEC.
+    /// Whether the command runs at once even inside a MULTI block, instead of being queued for EXEC.
     pub fn bypasses_multi_queue(&self) -> bool {
         matches!(self.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset")
     }
@@ -226,7 +230,7 @@ impl Command {
         self.flags.contains("write") || self.flags.contains("readonly") || self.group == Group::Scripting
     }
 
-    /// Whether it is EVAL, EVALSHA, FCALL or one of their read-only variants.
+    /// Whether the command is EVAL, EVALSHA, FCALL or one of their read-only variants.
     pub fn runs_script(&self) -> bool {
         self.group == Group::Scripting && !self.keys.is_empty()
     }
@@ -241,7 +245,8 @@ impl Command {
         self.changes_subscriptions() || matches!(self.name, "ping" | "quit" | "reset")
     }
 
-    /// The class of the keyspace notifications that the command's changes trigger.
+    /// The class of the keyspace notifications that the command's changes trigger, as the letter that stands
+    /// for the class in `notify-keyspace-events`.
     pub fn event_class(&self) -> char {
         match self.group {
             Group::Hash => 'h',
@@ -268,7 +273,7 @@ impl Command {
         self.name.split_once('|').map_or(self.name, |(_, name)| name)
     }
 
-    /// Whether the command is a container.
+    /// Whether the command has subcommands, which makes it a container.
     pub fn has_subcommands(&self) -> bool {
         self.subcommands > 0
     }

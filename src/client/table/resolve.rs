@@ -53,7 +53,7 @@ pub const EXEC_ABORT_PREFIX: &str = "EXECABORT Transaction discarded because of:
 /// The error for a request with too few or too many arguments.
 #[cold]
 pub fn wrong_arity(command: &Command) -> Reply {
-    // A rejected EXEC discards the queued commands.
+    // A rejected EXEC discards the queued commands, so its error has a different prefix, which says so.
     let code = if command.name == "exec" { EXEC_ABORT_PREFIX } else { "ERR" };
     Reply::Error(format!("{code} wrong number of arguments for '{}' command", command.name).into())
 }

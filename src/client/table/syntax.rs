@@ -4,14 +4,15 @@
 //! ```text
 //! list   = item { " " item }
 //! item   = ( "[" item "]" | [ TOKEN " " ] value ) [ "..." ]
-//! value  = name [ ":" type ]          a string by default; `key` and `pattern` are their own types
-//!        | name ":<" item { "|" item } ">"       one of these
-//!        | name ":(" list ")"                    all of these
+//! value  = name [ ":" type ]          one value of the given type
+//!        | name ":<" item { "|" item } ">"       exactly one of the items
+//!        | name ":(" list ")"                    all items of the list
 //!        | TOKEN                                 a literal keyword
 //! ```
 //!
-//! Brackets mark an optional item, and a trailing `...` marks one that may repeat. An uppercase word is a
-//! literal keyword, which either stands alone or introduces the value after it. Example:
+//! A value without a type is a string, except that the names `key` and `pattern` imply the types `key` and
+//! `pattern`. Brackets mark an optional item, and a trailing `...` marks one that may repeat. An uppercase
+//! word is a literal keyword, which either stands alone or introduces the value after it. Example:
 //! `key seconds:integer [condition:<NX|XX|GT|LT>]`.
 
 /// One argument of a command.
@@ -19,7 +20,8 @@
 pub(crate) struct Argument<'s> {
     pub(crate) name: &'s str,
     pub(crate) kind: ArgumentKind<'s>,
-    /// The keyword that precedes the argument or, for [`ArgumentKind::PureToken`], is the whole argument.
+    /// The keyword that precedes the argument, if any. For [`ArgumentKind::PureToken`], the keyword is the
+    /// whole argument. `COMMAND DOCS` calls a keyword a token.
     pub(crate) token: Option<&'s str>,
     pub(crate) optional: bool,
     pub(crate) multiple: bool,
@@ -32,7 +34,9 @@ pub(crate) enum ArgumentKind<'s> {
     Value(&'s str),
     /// A keyword without a value.
     PureToken,
+    /// A choice of exactly one of these arguments.
     OneOf(Vec<Argument<'s>>),
+    /// A sequence of arguments that belong together.
     Block(Vec<Argument<'s>>),
 }
 

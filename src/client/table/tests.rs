@@ -1,4 +1,6 @@
 //! Properties that hold for every entry of the command table, and for arbitrary client input.
+//!
+//! A *container* is a command that has subcommands, such as `CONFIG`.
 
 use gyre_protocol::{OwnedArgs, Resp, Writer};
 use proptest::prelude::*;
@@ -18,12 +20,14 @@ fn subcommands_follow_their_container_and_are_named_after_it() {
     }
 }
 
-/// Commands that only remove data must still work on a full disk.
+/// Commands that only remove data must still work on a full disk. Redis's `denyoom` flag marks the commands
+/// that may add data, so exactly those should need free disk space.
 #[test]
 fn collection_commands_need_free_space_exactly_if_they_are_denyoom() {
     for command in all() {
         let name = command.name.as_bytes();
-        // Multi-key commands are skipped, because some forms of GEORADIUS store data and others do not.
+        // Multi-key commands are skipped, because for some of them the name does not tell whether they add
+        // data: some forms of `GEORADIUS` store their result, and others do not.
         if gyre_collections::find(name).is_some() && gyre_collections::find_multi_key(name).is_none() {
             assert_eq!(
                 gyre_collections::may_add_data(name),
@@ -63,7 +67,7 @@ fn a_command_with_keys_always_has_a_task_handler() {
     }
 }
 
-/// Generates the names of commands and subcommands in either case, and random bytes.
+/// Generates one argument: the name of a command or subcommand, in lowercase or uppercase, or random bytes.
 fn any_arg() -> impl Strategy<Value = Vec<u8>> {
     let names: Vec<&'static str> = all().iter().flat_map(|command| command.name.split('|')).collect();
     prop_oneof![

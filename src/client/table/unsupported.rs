@@ -1,4 +1,5 @@
-//! Specific errors for Redis subcommands that Gyre does not support. They tell the user what to use instead.
+//! Specific errors for Redis subcommands that Gyre does not support. Where possible, the error tells the user
+//! why, or what to use instead.
 
 use gyre_protocol::{Args, Reply};
 
@@ -14,7 +15,8 @@ const NO_DUMPS: &str =
     "ERR FUNCTION DUMP and RESTORE are not supported: use FUNCTION LIST WITHCODE and FUNCTION LOAD";
 const NO_DEBUGGER: &str = "ERR SCRIPT DEBUG is not supported: use redis.log to write to the node's log";
 
-/// The container, the subcommand, and the error message.
+/// Each entry holds the container (the command that the subcommand belongs to), the subcommand, and the error
+/// message.
 const UNSUPPORTED: &[(&str, &str, &str)] = &[
     ("CLIENT", "MAINT_NOTIFICATIONS", NO_MAINTENANCE),
     ("CLIENT", "PAUSE", NO_PAUSE),

@@ -16,12 +16,13 @@ use crate::worker::node::wall_us;
 
 const PROGRESS_TEMPLATE: &str = "{bar:30} {percent:>3} % of the keys  {eta} left";
 
-/// A key's ring position prefix, database and name. All checkpoints are read in this order.
+/// The first 32 bits of a key's ring position, its database, and its name. All checkpoints are read in this
+/// order.
 type SortKey = (u32, u8, Vec<u8>);
 
 impl Backup {
-    /// Calls `visit` with the database, name and record of each live key. Returns the number of those keys
-    /// that are in client databases.
+    /// Calls `visit` with the database, name and record of each live key. Returns the number of live keys,
+    /// not counting those in the internal databases that hold scripts and ACL users.
     pub(super) fn for_each_key(
         &self,
         mut visit: impl FnMut(u8, &[u8], Record) -> Result<(), BackupError>,
@@ -62,7 +63,9 @@ impl Backup {
         Ok(keys)
     }
 
-    /// Checks that the backup has enough complete replicas of each slot to intersect every majority.
+    /// Checks that, for each slot, the backup has complete data from at least half of the replicas. Any
+    /// majority then includes one of those replicas, so the backup contains every write that a majority has
+    /// acknowledged.
     fn check_replicas(&self, cursors: &[CheckpointCursor]) -> Result<(), BackupError> {
         let mut ranges = list_field(&self.manifest, "ranges").iter().peekable();
         for slot in 0..SLOTS {
@@ -85,19 +88,21 @@ pub(super) fn now() -> UnixMillis {
 
 /// A cursor over one node's checkpoint.
 struct CheckpointCursor {
+    /// The ID of the node that took the checkpoint.
     id: String,
     path: PathBuf,
     checkpoint: Checkpoint,
     /// Buffered keys in descending order, so the next key is the last element.
     page: Vec<(SortKey, Record)>,
+    /// The ring position at which the next page starts; `None` after the last page.
     next: Option<u64>,
 }
 
 impl CheckpointCursor {
     fn open(backup: &Backup, node: &Json) -> Result<CheckpointCursor, BackupError> {
         let path = backup.store_dir(node)?;
-        // Check the file sizes, because RocksDB would treat a truncated or missing WAL as the result of a
-        // crash.
+        // Check the file sizes, because RocksDB would treat a truncated or missing write-ahead log as the
+        // result of a crash, and report no error.
         for file in list_field(node, "files") {
             let path = path.join(file_name(file, "name")?);
             if fs::metadata(&path).map_err(file_error(&path))?.len() != number_field(file, "bytes")? {

@@ -1,5 +1,6 @@
-//! `gyre backup` downloads a checkpoint of every node, and `gyre restore` writes their rows back to a cluster
-//! (`docs/decisions/backups.md`).
+//! `gyre backup` downloads a RocksDB checkpoint (a consistent snapshot of the store's files) from every node,
+//! and `gyre restore` writes the rows in the checkpoints back to a cluster (`docs/decisions/backups.md`). The
+//! file `backup.json` is the backup's *manifest*.
 //!
 //! ```text
 //! DIR/TIME/backup.json      the ring, the time up to which all deletes are included, files and checksums
@@ -91,7 +92,7 @@ impl Backup {
         Ok(backups.into_iter().max_by_key(|backup| number_field(&backup.manifest, "taken-at-ms").ok()))
     }
 
-    /// Each node's reply to `GYRE BACKUP`.
+    /// Each node's reply to `GYRE BACKUP`, which gives the node's ID and lists the files of its checkpoint.
     fn nodes(&self) -> &[Json] {
         list_field(&self.manifest, "nodes")
     }
@@ -101,8 +102,8 @@ impl Backup {
         Ok(self.dir.join(file_name(node, "id")?).join(STORE))
     }
 
-    /// SHA-256 of `node`'s non-SST files. RocksDB treats some corruption in them as the end of the file, and
-    /// would silently return older data.
+    /// SHA-256 of `node`'s non-SST files. SST files have reliable checksums of their own. In the other files,
+    /// RocksDB treats some kinds of corruption as the end of the file, and would silently return older data.
     fn checksum(&self, node: &Json) -> Result<Json, BackupError> {
         let mut checksum = Sha256::new();
         for file in list_field(node, "files").iter().filter(|file| !field(file, "name").ends_with(SST_SUFFIX))

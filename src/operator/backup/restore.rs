@@ -1,7 +1,8 @@
 //! `gyre restore`: writes rows back with their original versions, as if they came from a replica that had
 //! been down.
 //!
-//! Later writes and deletes therefore win, provided that the cluster still has the tombstones.
+//! Writes and deletes that were made after the backup therefore win over the restored rows. For deletes, this
+//! holds only while the cluster still has their tombstones.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -24,8 +25,8 @@ const ROW_OVERHEAD_BYTES: usize = 40;
 /// Interval at which the backup's age is rechecked: it may become too old during the restore.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Restores the backup `dir`, or the newest backup in `dir`. With `allow_resurrection`, proceeds even if
-/// deleted keys may be resurrected.
+/// Restores `dir` if it is a backup itself, and otherwise the newest backup in `dir`. With
+/// `allow_resurrection`, proceeds even if deleted keys may be resurrected.
 pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Result<(), BackupError> {
     let started = Instant::now();
     let backup = if dir.join(MANIFEST).exists() { Some(Backup::open(dir)?) } else { Backup::newest(dir)? };
@@ -87,7 +88,9 @@ fn is_empty(connection: &mut Connection) -> Result<bool, RedisError> {
     Ok(sizes.query::<Vec<u64>>(connection)?.iter().all(|keys| *keys == 0))
 }
 
-/// Checks that no delete can be undone: each tombstone must be in the backup or still in the cluster.
+/// Checks that the restore cannot bring back a deleted key: each tombstone must be in the backup or still in
+/// the cluster. The backup includes all deletes up to `deletions-until-ms`, so the time up to which a node
+/// may have purged tombstones (`GYRE TOMBSTONE-CUTOFF`) must be earlier than that.
 fn check_age(target: &NodeClient, backup: &Backup) -> Result<(), BackupError> {
     let deletes_until_ms = number_field(&backup.manifest, "deletions-until-ms")?;
     for node in target.live_nodes()? {
@@ -109,8 +112,9 @@ fn command(db: u8, key: &[u8], rows: &Record) -> redis::Cmd {
 
 /// Splits `record` into chunks whose union is `record`, and calls `send` with each.
 ///
-/// Chunks may arrive in any order, so each includes one live element. Otherwise a replica could conclude that
-/// the key was deleted long ago, and remove it in tombstone GC.
+/// Chunks may arrive in any order, so each includes one live element. Otherwise a replica that has so far
+/// received only old tombstones could conclude that the key was deleted long ago, and tombstone GC would
+/// remove the key.
 fn send_in_chunks(
     key: KeyRef<'_>,
     record: &Record,

@@ -23,14 +23,15 @@ const PROGRESS_TEMPLATE: &str = "{bar:30} {bytes} of {total_bytes}  {bytes_per_s
 /// Timestamp format of a backup's name. Avoids colons, which `tar` and `scp` interpret as a host separator.
 const NAME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3fZ";
 
-/// Takes a backup of the cluster into `dir`. It gets its final name only after it is complete and verified by
-/// a full read.
+/// Takes a backup of the cluster into `dir`. The backup is written to [`PARTIAL_DIR`], and is renamed only
+/// after it is complete and has been verified by reading every key.
 pub fn take(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     if dir.to_string_lossy().contains("://") {
         return Err(BackupError::Url { dir: dir.to_path_buf() });
     }
     let _lock = lock(dir)?;
-    // Remove a failed backup, which could fill the disk. If that fails too, the next backup reports it.
+    // Remove the files of a failed backup, which could fill the disk. If the removal fails, the next backup
+    // tries again and reports the error.
     take_locked(target, dir).inspect_err(|_| drop(fs::remove_dir_all(dir.join(PARTIAL_DIR))))
 }
 
@@ -101,7 +102,7 @@ fn create_checkpoints(target: &NodeClient) -> Result<(Vec<CheckpointSource>, Jso
     Ok((sources, manifest))
 }
 
-/// A node with a checkpoint.
+/// A node that has taken a checkpoint, and the connection over which the checkpoint's files are downloaded.
 struct CheckpointSource {
     target: NodeClient,
     connection: Connection,
@@ -134,7 +135,8 @@ impl CheckpointSource {
         for file in list_field(&node, "files") {
             let (name, bytes) = (file_name(file, "name")?, number_field(file, "bytes")?);
             let to = store.join(&name);
-            // Only SST files are immutable. Fall back to downloading if the file system has no hard links.
+            // Only SST files are immutable, so only they can be shared with the previous backup. Fall back to
+            // downloading if the file system has no hard links.
             let previous_copy = previous_store
                 .as_ref()
                 .filter(|(_, files)| name.ends_with(SST_SUFFIX) && files.contains(file));

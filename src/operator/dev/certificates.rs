@@ -1,4 +1,4 @@
-//! A test CA, and one certificate issued by it that nodes and clients share.
+//! A test CA, and a single certificate that it issues, which all nodes and clients share.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

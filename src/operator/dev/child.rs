@@ -1,4 +1,4 @@
-//! One server process of a dev cluster.
+//! One server process of the local cluster that `gyre dev` runs.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
@@ -23,8 +23,8 @@ pub(super) struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Starts `program` with `arguments`, appending its output to the node's log. `memory` is the `memory`
-    /// setting, unless the arguments override it.
+    /// Starts `program` with `arguments`, appending its output to the node's log. `memory` is passed in
+    /// `GYRE_MEMORY`, so a `--memory` flag in `arguments` overrides it.
     pub(super) fn start(
         program: &Path,
         spec: &DevNode,

@@ -41,8 +41,8 @@ pub(crate) const PER_NODE_VARIABLES: &[&str] = &[
     "GYRE_PEER_BIND",
 ];
 
-/// The environment variable of the `memory` setting. If it is unset, the nodes divide the machine's memory
-/// among them.
+/// The environment variable of the `memory` setting. If it is unset, `gyre dev` gives each node an equal
+/// share of the machine's memory.
 const MEMORY_VARIABLE: &str = "GYRE_MEMORY";
 
 /// The options of `gyre dev`.
@@ -56,6 +56,7 @@ pub struct DevOptions {
     pub dir: PathBuf,
     /// Whether all ports except HTTP require TLS.
     pub has_tls: bool,
+    /// Additional `gyre server` flags for every node.
     pub server_flags: Vec<String>,
 }
 
@@ -100,7 +101,7 @@ pub enum DevError {
 /// The ports and directory of one node of a dev cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DevNode {
-    /// Starts at 1.
+    /// The node's number, starting at 1.
     pub(crate) number: u16,
     pub(crate) port: u16,
     pub(crate) peer_port: u16,
@@ -116,7 +117,8 @@ impl DevNode {
 /// Runs a cluster until SIGINT, SIGTERM or SIGHUP.
 ///
 /// # Errors
-/// [`DevError`]. All nodes are stopped before it is returned.
+/// Fails if the cluster cannot be started, or if all of its nodes exit. Any running nodes are stopped before
+/// the error is returned.
 pub fn run(options: &DevOptions) -> Result<(), DevError> {
     let system_error = |action: &str| {
         let action = action.to_string();

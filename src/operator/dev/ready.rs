@@ -1,10 +1,10 @@
-//! Readiness check of a dev node, based on its `CLUSTER INFO`.
+//! Checks whether a node that `gyre dev` has started is ready, based on its reply to `CLUSTER INFO`.
 
 use super::certificates::DevCertificates;
 use crate::operator::status::NodeClient;
 
-/// Checks that the local node on `port` serves a ring of at least `nodes` nodes. The error says why it does
-/// not.
+/// Checks that the local node on `port` is ready to serve requests, and knows at least `nodes` nodes. If it
+/// is not ready, the error gives the reason.
 pub(super) fn check(port: u16, tls: Option<&DevCertificates>, nodes: usize) -> Result<(), String> {
     let tls = tls.map(DevCertificates::client_options);
     let target = NodeClient { host: "127.0.0.1".into(), port, user: None, password: None, tls };
@@ -32,7 +32,8 @@ fn check_cluster_info(cluster_info: &str, nodes: usize) -> Result<(), String> {
     if known < nodes {
         return Err(format!("it knows {known} of {nodes} nodes"));
     }
-    // Slots lack a live majority while the node is still connecting to its peers.
+    // Gyre reports a slot as `pfail` if only a minority of the slot's replicas is up. That is the case while
+    // the node is still connecting to its peers.
     let slots_without_quorum = field("cluster_slots_pfail");
     if slots_without_quorum == "0" {
         Ok(())

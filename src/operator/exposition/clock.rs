@@ -5,11 +5,12 @@ use super::{MetricFamilies, PeerGauges, float};
 /// The state of this node's clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClockGauges {
-    /// Whether the node trusts its own wall clock.
+    /// Whether the node trusts its own wall clock, because the clock agrees with the peers' clocks.
     pub is_trusted: bool,
-    /// The correction that the node adds to its wall clock, in microseconds.
+    /// The correction that the node adds to its wall clock to match the time of its peers, in microseconds.
     pub correction_us: i64,
-    /// How far the node's latest timestamp is ahead of the current time, in milliseconds.
+    /// How far the latest timestamp of the node's hybrid logical clock is ahead of the current time, in
+    /// milliseconds.
     pub ahead_ms: u64,
     /// Messages rejected because the sender's clock was too far ahead.
     pub rejections: u64,
@@ -21,13 +22,13 @@ pub(super) fn add(out: &mut MetricFamilies, clock: &ClockGauges) {
     out.gauge("gyre_clock_trusted", "1 when the node trusts its own wall clock.", is_trusted);
     let help = "Correction that the node adds to its wall clock.";
     out.float_gauges("gyre_clock_correction_seconds", help, [(&[][..], seconds(clock.correction_us))]);
-    let help =
-        "How far the node's latest timestamp is in the future; peers reject more than max-clock-drift.";
+    let help = "How far the latest timestamp is in the future; peers reject messages beyond max-clock-drift.";
     out.float_gauges("gyre_clock_hlc_ahead_seconds", help, [(&[][..], float(clock.ahead_ms) / 1e3)]);
     let help = "Messages rejected because the sender's clock was too far ahead.";
     out.counter("gyre_clock_rejections_total", help, clock.rejections);
 }
 
+/// Adds the metrics of the clock skew between this node and each peer whose clock it has measured.
 pub(super) fn add_peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
     let labels: Vec<_> = peers.iter().map(|peer| ([("peer", peer.node.as_str())], peer)).collect();
     let skew = |select: fn((i64, u64)) -> i64| {
@@ -41,7 +42,7 @@ pub(super) fn add_peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
 }
 
 fn seconds(micros: i64) -> f64 {
-    // An `f64` represents microseconds exactly for about three centuries.
+    // The conversion to `f64` is exact for up to 2^53 microseconds, which is about three centuries.
     micros as f64 / 1e6
 }
 

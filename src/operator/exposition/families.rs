@@ -60,7 +60,8 @@ impl MetricFamilies {
         self.family(name, help, MetricType::GAUGE, metrics.collect());
     }
 
-    /// Adds a family. One without series is skipped, because the encoder rejects it.
+    /// Adds a metric family. If `metrics` is empty, adds nothing, because the encoder rejects a family
+    /// without series.
     pub(super) fn family(&mut self, name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) {
         if metrics.is_empty() {
             return;
@@ -73,6 +74,7 @@ impl MetricFamilies {
         self.0.push(family);
     }
 
+    /// Encodes all families in the Prometheus text format.
     pub(super) fn text(&self) -> String {
         let mut text = Vec::new();
         if let Err(error) = TextEncoder::new().encode(&self.0, &mut text) {
@@ -93,7 +95,7 @@ pub(super) fn with_labels(labels: Labels<'_>) -> Metric {
     Metric::from_label(labels.iter().map(pair).collect())
 }
 
-/// Converts `value` to the format's sample type.
+/// Converts `value` to `f64`, the type of all sample values in the Prometheus format.
 #[expect(clippy::cast_precision_loss, reason = "the exposition format has floats only")]
 pub(super) fn float(value: u64) -> f64 {
     value as f64

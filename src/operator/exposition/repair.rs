@@ -4,8 +4,8 @@ use gyre_cluster::repair::{PairState, RepairStatus};
 
 use super::MetricFamilies;
 
-/// Adds the metric families. `repair_age_seconds` is the time since the least recently repaired slot completed
-/// anti-entropy.
+/// Adds the metrics of anti-entropy. `repair_age_seconds` is the time since the least recently repaired slot
+/// completed anti-entropy.
 pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_seconds: Option<u64>) {
     let totals = &status.totals;
     let outcomes =
@@ -24,7 +24,7 @@ pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_se
     ];
     out.counters("gyre_repair_bytes_total", "Bytes of anti-entropy messages.", bytes);
     let ranges = totals.ranges_compared;
-    out.counter("gyre_repair_compared_ranges_total", "Ranges whose Merkle digests were compared.", ranges);
+    out.counter("gyre_repair_compared_ranges_total", "Key ranges compared by Merkle digest.", ranges);
     out.counter(
         "gyre_repair_compared_keys_total",
         "Keys that were compared individually.",
@@ -35,7 +35,7 @@ pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_se
         "Requests served for anti-entropy sessions initiated by peers.",
         totals.served,
     );
-    let help = "Slots whose orphaned rows this node has handed off to their replicas.";
+    let help = "Slots whose orphaned rows this node has handed off to the replicas of the slot.";
     out.counter("gyre_repair_orphaned_slots_transferred_total", help, totals.orphaned_slots);
     let running = |state: &PairState| matches!(state, PairState::Running { .. });
     let running = status.pairs.iter().filter(|pair| running(&pair.state)).count();

@@ -5,6 +5,7 @@ use gyre_storage::{CorruptionStats, StoreStats};
 
 use super::MetricFamilies;
 
+/// Adds all metrics of the store.
 pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
     let StoreStats {
         commits,
@@ -21,17 +22,17 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
     } = stats;
     out.gauge(
         "gyre_disk_free_bytes",
-        "Free space on the store's disk, minus the size of the memtables.",
+        "Free space on the store's disk, minus the size of the memtables, which have yet to be written to it.",
         disk.free,
     );
     out.gauge(
         "gyre_disk_reserve_bytes",
-        "Free space below which writes of values are rejected.",
+        "Free disk space below which the node rejects all writes except deletes.",
         disk.reserve,
     );
     out.gauge(
         "gyre_disk_full",
-        "1 while writes of values are rejected for lack of disk space.",
+        "1 while the node rejects all writes except deletes for lack of disk space.",
         u64::from(disk.is_full),
     );
     trees(out, tree);
@@ -39,7 +40,7 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
     out.counter("gyre_store_commits_total", "Batches committed.", *commits);
     out.counter("gyre_store_rows_committed_total", "Rows committed.", *rows_committed);
     out.counter("gyre_row_cache_hits_total", "Reads served from the row cache.", *cache_hits);
-    out.counter("gyre_row_cache_absent_total", "Reads of keys that were known to be absent.", *cache_absent);
+    out.counter("gyre_row_cache_absent_total", "Reads of keys that a Bloom filter ruled out.", *cache_absent);
     out.counter(
         "gyre_row_cache_misses_total",
         "Reads that missed the row cache and went to RocksDB.",
@@ -89,6 +90,8 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
     out.counter("gyre_rocksdb_background_errors_total", "Errors of flushes and compactions.", errors);
 }
 
+/// Adds the metrics of the Merkle trees. A *segment* is a sixteenth of a slot. A commit marks the segments
+/// that it changes as *dirty*, which means that their keys must be hashed again.
 fn trees(out: &mut MetricFamilies, tree: &TreeStats) {
     out.gauge("gyre_merkle_keys", "Keys in the Merkle trees, including deleted keys.", tree.keys);
     out.gauge("gyre_merkle_leaves", "Leaves of the Merkle trees.", tree.leaves);
@@ -102,7 +105,7 @@ fn trees(out: &mut MetricFamilies, tree: &TreeStats) {
         stale,
     );
     let marks = tree.marks_written;
-    out.counter("gyre_merkle_dirty_marks_total", "Dirty-segment markers written by commits.", marks);
+    out.counter("gyre_merkle_dirty_marks_total", "Times that a commit marked a segment dirty.", marks);
     let segments = tree.segments_hashed;
     out.counter("gyre_merkle_hashed_segments_total", "Segments rehashed.", segments);
     out.counter("gyre_merkle_hashed_keys_total", "Keys rehashed.", tree.keys_hashed);
@@ -126,7 +129,7 @@ fn corruption_metrics(out: &mut MetricFamilies, corruption: &CorruptionStats) {
     let slots = corruption.incomplete_slots;
     out.gauge(
         "gyre_incomplete_slots",
-        "Slots that serve no replica reads until anti-entropy has completed.",
+        "Slots for which this node serves no replica reads until anti-entropy has restored their data.",
         slots,
     );
 }

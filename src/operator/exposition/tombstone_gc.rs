@@ -4,8 +4,8 @@ use gyre_cluster::tombstone_gc::GcStatus;
 
 use super::MetricFamilies;
 
-/// Adds the metric families. `watermark_age_seconds` is the age of the lowest GC watermark among this node's
-/// slots.
+/// Adds the metrics of tombstone GC. `watermark_age_seconds` is the age of the lowest GC watermark among this
+/// node's slots.
 pub(super) fn add(out: &mut MetricFamilies, status: &GcStatus, watermark_age_seconds: Option<u64>) {
     let (keys, rows) = (status.keys_purged, status.rows_purged);
     out.counter(
@@ -26,7 +26,7 @@ pub(super) fn add(out: &mut MetricFamilies, status: &GcStatus, watermark_age_sec
     let waiting = status.slots_waiting as u64;
     out.gauge("gyre_tombstone_gc_pending_slots", "Slots waiting for tombstone GC.", waiting);
     let help =
-        "Nodes that block tombstone GC because they are down or hold old undelivered data for other nodes.";
+        "Nodes that block tombstone GC because they are down or have yet to hand off old rows to others.";
     out.gauge("gyre_tombstone_gc_blocking_nodes", help, status.blocked_by().len() as u64);
     let help = "Age of the lowest GC watermark among this node's slots.";
     out.gauges(

@@ -18,33 +18,36 @@ pub enum ImportError {
     /// The source server is unreachable or returned an error.
     #[error("{name}: {reason}")]
     Server { name: String, reason: String },
+    /// A file cannot be read or written, or its contents are invalid.
     #[error("{}: {error}", file.display())]
     File { file: PathBuf, error: gyre_rdb::Error },
-    /// The directory is not an append-only file directory: it has no manifest.
+    /// The source is a directory, but it lacks the manifest that the directory of an append-only file has.
     #[error("{}: the directory has no .manifest file; specify a dump.rdb or an appendonlydir", directory.display())]
     NoManifest { directory: PathBuf },
     /// The manifest lists no files, or has a malformed line.
     #[error("{}: the manifest is empty or corrupt; nothing was imported", file.display())]
     BadManifest { file: PathBuf },
+    /// The append-only file contains a `SWAPDB` command.
     #[error("{}: Gyre does not support the SWAPDB in this file; run BGREWRITEAOF first, or import a dump.rdb", file.display())]
     UnsupportedSwapDb { file: PathBuf },
     /// The source is neither a URL nor an existing file.
     #[error("{name}: No such file or directory. To import from a server, use redis://HOST:PORT")]
     NoSource { name: String },
-    /// The staging node failed before anything was copied from it.
+    /// The staging node, the temporary node on which an append-only file is replayed, failed before any key
+    /// was copied from it to the cluster.
     #[error(
         "cannot replay the file on a temporary node in {}: {reason}. Nothing was written to the cluster. If that directory is missing or \
          full, set TMPDIR to another one",
         std::env::temp_dir().display()
     )]
     Staging { reason: String },
-    /// The import stopped after it may have written some keys.
+    /// The import stopped early. Some keys may already have been written to the cluster.
     #[error("{reason}. {UNFINISHED}")]
     Unfinished { reason: String },
     /// The handlers for SIGINT and SIGTERM cannot be installed.
     #[error("cannot handle signals: {0}")]
     Signals(io::Error),
-    /// Some keys or commands failed; all others were imported.
+    /// `count` keys or commands could not be imported. All other keys and commands were imported.
     #[error("{count} could not be imported:\n  {examples}")]
     Incomplete { count: u64, examples: String },
 }
@@ -60,17 +63,20 @@ impl ImportError {
         ImportError::Staging { reason: error.to_string() }
     }
 
-    /// Adds a statement on the state of the cluster to the error.
+    /// Converts the error to [`ImportError::Unfinished`], whose message also tells the operator that the
+    /// cluster has only some of the keys.
     pub(super) fn unfinished(self) -> ImportError {
         ImportError::Unfinished { reason: self.into_reason() }
     }
 
-    /// Attributes a cluster error to the staging node, for writes that went there.
+    /// Converts an [`ImportError::Cluster`] to an [`ImportError::Staging`], and leaves other errors
+    /// unchanged. Use it when the failed writes went to the staging node rather than to the cluster.
     pub(super) fn while_staging(self) -> ImportError {
         if let ImportError::Cluster(error) = self { ImportError::staging(error) } else { self }
     }
 
-    /// The cause, without a statement on the state of the cluster.
+    /// The cause of the error, without the sentences that tell the operator what has been written to the
+    /// cluster.
     fn into_reason(self) -> String {
         match self {
             ImportError::Cluster(error) => error.to_string(),

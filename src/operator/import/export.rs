@@ -12,7 +12,8 @@ use super::server::{ExpirySource, PROGRESS_TEMPLATE, databases, for_each_key, li
 use super::{ImportError, ImportSummary, progress_bar, sink};
 use crate::operator::status::NodeClient;
 
-/// Writes all keys and functions to an RDB file, which appears at `path` only once it is complete.
+/// Writes all keys and functions to an RDB file, reading them through the node `target`. The file appears at
+/// `path` only once it is complete.
 pub fn export(target: &NodeClient, path: &Path) -> Result<(), ImportError> {
     let started = Instant::now();
     let mut partial_path = path.as_os_str().to_owned();
@@ -23,7 +24,8 @@ pub fn export(target: &NodeClient, path: &Path) -> Result<(), ImportError> {
         Ok(summary)
     });
     if written.is_err() {
-        // Best-effort cleanup: the file may not exist, and the original error is reported below.
+        // Ignore a failure to remove the file: it may never have been created, and the error of the export
+        // itself is reported below.
         let _ = fs::remove_file(partial_path);
     }
     println!("{} in {:.1} s", written?.text(), started.elapsed().as_secs_f64());
@@ -34,7 +36,7 @@ fn write(target: &NodeClient, path: &Path) -> Result<ImportSummary, ImportError>
     let name = format!("{}:{}", target.host, target.port);
     let mut connection = sink::connect(target)?;
     let io_error = ImportError::io(path);
-    // Owner-only access: the file contains all keys.
+    // Only the file's owner may read it, because it contains all keys and values.
     let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
     let mut file = RdbWriter::new(BufWriter::new(created.map_err(&io_error)?)).map_err(&io_error)?;
     for library in libraries(&mut connection).map_err(|error| target.error(&error))? {

@@ -1,5 +1,10 @@
-//! Import from RDB files and append-only files, which may start with an RDB preamble. A Redis 7 append-only
-//! file is a directory of several files and a manifest.
+//! Imports RDB files and append-only files. An append-only file may start with a snapshot in the RDB format
+//! (the RDB preamble). In Redis 7, an append-only file is a directory that holds several files, and a
+//! manifest that lists them.
+//!
+//! Keys from an RDB file are written directly to the cluster. If there are commands to replay, everything is
+//! first loaded into a temporary [staging node](super::staging), and the resulting keys are copied from
+//! there.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -20,8 +25,8 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 const PROGRESS_TEMPLATE: &str = "{bar:30} {percent:>3} %  {bytes_per_sec}  {eta} left";
 
-/// Imports the file at `path`, or the files that the manifest in that directory lists. If a file is corrupt,
-/// nothing is written to `target`.
+/// Imports the file at `path`. If `path` is a directory, imports the files that its manifest lists. If a file
+/// is corrupt, nothing is written to `target`.
 pub(super) fn import(
     target: &NodeClient,
     path: &Path,
@@ -32,17 +37,20 @@ pub(super) fn import(
     for file in &files {
         length += fs::metadata(file).map_err(ImportError::io(file))?.len();
     }
+    // Each file is read twice: first to validate it, and then to import it.
     let bar = progress_bar(2 * length, PROGRESS_TEMPLATE);
     let mut needs_staging = false;
     for file in &files {
-        // A pipe can be read only once, so it is checked while it is staged.
+        // A pipe can be read only once, so it cannot be validated in advance. It is always loaded into the
+        // staging node, so that an error in it is found before anything is written to the cluster.
         needs_staging |= !file.is_file() || validate_file(file, files.last() == Some(file), &bar)?;
     }
     let mut summary = ImportSummary::default();
     if needs_staging {
         let replay = stage(&files, &bar, &mut summary).map_err(ImportError::while_staging)?;
         bar.finish_and_clear();
-        // Keys are counted when they reach the cluster.
+        // Discard the count of keys written to the staging node: `copy_to` counts the keys that reach the
+        // cluster.
         summary.keys = 0;
         summary.add(
             replay
@@ -84,12 +92,13 @@ fn open(file: &Path, bar: &ProgressBar) -> Result<impl BufRead, ImportError> {
     Ok(BufReader::with_capacity(BUFFER_BYTES, bar.wrap_read(opened)))
 }
 
+/// Whether `input` begins with the magic string of an RDB file, `REDIS` or `VALKEY`.
 fn begins_with_dump(input: &mut impl BufRead) -> bool {
     input.fill_buf().is_ok_and(|head| head.starts_with(b"RED") || head.starts_with(b"VAL"))
 }
 
-/// Validates all of `file`, and returns whether it has commands. As in Redis, only the last file may end
-/// within a command.
+/// Validates all of `file`, and returns whether it has commands. As in Redis, only the last file may end in
+/// the middle of a command.
 fn validate_file(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, ImportError> {
     let (mut input, to_error) = (open(file, bar)?, |error| ImportError::file(file, error));
     if begins_with_dump(&mut input) {
@@ -104,7 +113,8 @@ fn validate_file(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, 
                 return Err(ImportError::UnsupportedSwapDb { file: file.to_path_buf() });
             }
             Ok(_) => has_commands = true,
-            // The replay reports the truncation.
+            // Treat the truncated command like any other, so that the file is replayed. The replay then
+            // prints a warning about the truncation.
             Err(gyre_rdb::Error::Truncated) if is_last => has_commands = true,
             Err(error) => return Err(to_error(error)),
         }
@@ -123,8 +133,11 @@ fn manifest_files(directory: &Path) -> Result<Vec<PathBuf>, ImportError> {
     Ok(names.into_iter().map(|name| directory.join(name)).collect())
 }
 
-/// The current files of a manifest, whose lines are `file NAME seq NUMBER type b|i|h`; `h` is history. `None`
-/// if there are none, or if a line is malformed: skipping it would silently drop the writes in its file.
+/// The names of the files to import from `manifest`, whose lines have the form
+/// `file NAME seq NUMBER type b|i|h`. Files of type `h` (history) are obsolete, and are left out.
+///
+/// Returns `None` if the manifest lists no file to import. Also returns `None` if a line is malformed,
+/// because skipping the line would silently drop the writes in the file that it names.
 fn parse_manifest(manifest: &str) -> Option<Vec<&str>> {
     let mut names = Vec::new();
     for line in manifest.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
@@ -136,8 +149,9 @@ fn parse_manifest(manifest: &str) -> Option<Vec<&str>> {
     Some(names).filter(|names| !names.is_empty())
 }
 
-/// Writes the keys and functions of a dump file to `target`, with each deadline mapped by `deadline`. Returns
-/// the input that follows.
+/// Writes the keys and functions of an RDB file or RDB preamble to `target`. Each key's deadline (its
+/// absolute expiry time) is first passed through `map_deadline`. Returns the rest of the input, which follows
+/// the RDB data.
 fn import_dump<R: BufRead>(
     target: &NodeClient,
     (path, input): (&Path, R),

@@ -1,9 +1,10 @@
-//! `gyre import` and `gyre export`: migrate keys from Redis and back.
+//! `gyre import` and `gyre export`: migrate keys from Redis to Gyre, and from Gyre to Redis.
 //!
-//! For every kind of source, the cluster receives only final values with their final deadlines, in one atomic
-//! and idempotent write per key ([`sink`]). An import that fails or is killed therefore leaves keys missing,
-//! never wrong, and running it again completes it. The commands of an append-only file are [replayed](replay)
-//! on a temporary [staging node](staging) to get those values.
+//! Whatever the source of an import, the cluster receives only the final value and the final *deadline*
+//! (absolute expiry time) of each key, in one atomic and idempotent write ([`sink`]). An import that fails or
+//! is killed may therefore leave keys missing, but it never leaves a key with a wrong value. Running the
+//! import again adds the missing keys. To obtain the final values from an append-only file, the importer
+//! [replays](replay) the file's commands on a temporary [staging node](staging).
 
 mod error;
 mod export;
@@ -28,27 +29,31 @@ pub use staging::{SUPERVISOR_COMMAND, supervise};
 
 use super::status::NodeClient;
 
-/// The summary repeats at most this many failures. Each one is also printed when it occurs.
+/// Each failure is printed when it occurs. The summary at the end repeats at most this many of the failures.
 const EXAMPLES_MAX: usize = 10;
 
-/// Printed before the import starts, because a process that gets SIGKILL cannot print anything.
+/// Tells the operator how to recognize an unfinished import. It is printed before the import starts, because
+/// a process that is killed by SIGKILL cannot print anything.
 const START_NOTICE: &str = "Importing. If no summary follows, keys are missing: run the same command again.";
-/// The state of the cluster after an import has stopped early.
+/// The message that describes the state of the cluster after an import has stopped early.
 const UNFINISHED: &str = "The import is unfinished: keys are missing, but every key that was written is complete and has the right \
                           TTL. Run the same command again to finish it";
 
 /// Counts of imported, skipped and failed keys and commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImportSummary {
+    /// Keys that were written.
     keys: u64,
     /// Keys that already existed and were left unchanged.
     pub existing: u64,
+    /// Commands of an append-only file that were replayed successfully.
     commands: u64,
+    /// Keys, commands and function libraries that could not be imported.
     failed: u64,
     /// The first few failures, with their reasons.
     examples: Vec<String>,
-    /// Database and name of keys that failed. A staging node may hold a partial value for them, which must
-    /// not be copied.
+    /// The database and name of each key that could not be imported completely. The staging node may hold a
+    /// partial value for such a key, so the key must not be copied from there to the cluster.
     incomplete_keys: HashSet<(u64, Vec<u8>)>,
 }
 
@@ -118,13 +123,13 @@ pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<
     summary.check()
 }
 
-/// Makes SIGINT and SIGTERM print the state of the import before they end the process. Nothing has to be
-/// undone.
+/// Installs a handler for SIGINT and SIGTERM, which prints that the import is unfinished and exits the
+/// process. An interrupted import needs no rollback, because every key that it has written is complete.
 fn report_signals() -> std::io::Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     std::thread::spawn(move || {
         if let Some(signal) = signals.forever().next() {
-            // The process must end even if standard error is closed.
+            // Use `writeln!`, because `eprintln!` would panic before the exit if standard error were closed.
             let _ = writeln!(std::io::stderr(), "gyre: interrupted by signal {signal}. {UNFINISHED}");
             std::process::exit(128 + signal);
         }
@@ -132,7 +137,7 @@ fn report_signals() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Creates a progress bar from `template`. It is drawn only on a terminal.
+/// Creates a progress bar from `template`. The bar is drawn only on a terminal.
 pub fn progress_bar(length: u64, template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template);
     ProgressBar::new(length).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))

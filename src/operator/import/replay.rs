@@ -1,13 +1,16 @@
 //! Replays an append-only file on a [staging node](super::staging), then copies the resulting keys to the
 //! cluster.
 //!
-//! A log is not idempotent, and its intermediate states must not be visible to clients. Replaying it
-//! elsewhere means that the cluster receives only final values, one atomic write for each key, so a failed
-//! import leaves missing keys but no wrong ones.
+//! The commands of an append-only file are not idempotent, and clients must not see the intermediate values
+//! that they produce. The commands therefore run on the staging node, and the cluster receives only final
+//! values, in one atomic write for each key. A failed import may leave keys missing, but it leaves no key
+//! with a wrong value.
 //!
-//! Like Redis while it loads, the staging node must not expire keys: an `INCR` after a deadline that has
-//! since passed would create a new key without a TTL. So every deadline there is [postponed] by
-//! [`POSTPONEMENT_MS`], and the copy subtracts that again.
+//! Redis expires no keys while it loads an append-only file, and neither may the staging node. Otherwise a
+//! key whose *deadline* (absolute expiry time) has passed by the time of the import would vanish during the
+//! replay, and a later `INCR` in the file would recreate it without a TTL. So every deadline on the staging
+//! node is [postponed] by [`POSTPONEMENT_MS`]. That amount is subtracted again when the key is copied to the
+//! cluster.
 
 use std::collections::HashSet;
 use std::io::BufRead;
@@ -26,7 +29,7 @@ use crate::operator::status::NodeClient;
 
 /// The amount added to every deadline on the staging node: a thousand years.
 const POSTPONEMENT_MS: u64 = 1_000 * 365 * 86_400_000;
-/// The latest deadline that a command accepts.
+/// The latest deadline that commands such as `PEXPIREAT` accept.
 const DEADLINE_MS_MAX: u64 = i64::MAX.unsigned_abs();
 
 /// Limits of one pipelined batch.
@@ -39,7 +42,8 @@ const STAGING_NAME: &str = "the staging node";
 /// A command's name and arguments.
 type CommandArgs = Vec<Vec<u8>>;
 
-/// The replay of one append-only file, which may consist of several files.
+/// The replay of one append-only file. Since Redis 7, an append-only file may consist of several files on
+/// disk.
 pub(super) struct AofReplay {
     connection: Connection,
     staging: StagingNode,
@@ -58,8 +62,8 @@ impl AofReplay {
         Ok(AofReplay { connection, staging, db: 0, packed: Vec::new(), pending: Vec::new() })
     }
 
-    /// The staging node, for the keys of a snapshot that precedes the commands. Their deadlines must be
-    /// [postponed].
+    /// A client for the staging node, with which the caller loads the RDB snapshot that precedes the
+    /// commands. The caller must pass the deadlines of the snapshot's keys through [`postponed`].
     pub(super) fn node(&self) -> &NodeClient {
         &self.staging.target
     }
@@ -72,8 +76,9 @@ impl AofReplay {
         file: &Path,
         summary: &mut ImportSummary,
     ) -> Result<(), ImportError> {
-        // The node has no other client, so a transaction's commands run one by one, and each gets its own
-        // reply.
+        // The commands of a transaction are collected here until `EXEC`, and then sent without `MULTI` and
+        // `EXEC`, so that each gets its own reply. They need no isolation, because the staging node has no
+        // other client.
         let mut transaction: Option<Vec<CommandArgs>> = None;
         for command in commands {
             let argv = match command {
@@ -101,6 +106,7 @@ impl AofReplay {
         self.flush(summary)
     }
 
+    /// Adds a command to the current batch, and sends the batch if it is full.
     fn push(&mut self, mut argv: CommandArgs, summary: &mut ImportSummary) -> Result<(), ImportError> {
         if let [name, db] = argv.as_slice()
             && is_keyword(name, "select")
@@ -114,6 +120,7 @@ impl AofReplay {
         if is_full { self.flush(summary) } else { Ok(()) }
     }
 
+    /// Sends the pending commands to the staging node, and records their results in `summary`.
     fn flush(&mut self, summary: &mut ImportSummary) -> Result<(), ImportError> {
         if self.pending.is_empty() {
             return Ok(());
@@ -123,8 +130,11 @@ impl AofReplay {
         for ((db, command), reply) in self.pending.drain(..).zip(replies.map_err(ImportError::staging)?) {
             let args = command.args();
             let label = || args.iter().take(2).collect::<Vec<_>>().join(&b' ');
+            // `has_diverged` means that the keys which the command writes may now have other values on the
+            // staging node than they had in Redis. Such keys are not copied to the cluster.
             let (mut reason, has_diverged) = match reply {
-                // After a rejected SELECT the following commands would change another database.
+                // A transient error aborts the replay. So does a rejected `SELECT`, because the following
+                // commands would change the wrong database.
                 Value::ServerError(error) if !is_permanent(&error) || is_keyword(args.arg(0), "select") => {
                     return Err(ImportError::staging(format!(
                         "{}: {error}",
@@ -176,8 +186,8 @@ impl AofReplay {
                 if !incomplete.is_empty() && incomplete.contains(&(db, key.name.clone())) {
                     return Ok(());
                 }
-                // A deadline that came from a relative TTL was not postponed, and `DEADLINE_MS_MAX` could not
-                // be.
+                // Two kinds of deadline are copied unchanged. One that came from a relative TTL was never
+                // postponed. One that equals `DEADLINE_MS_MAX` was capped, so its original value is unknown.
                 let is_postponed = |at: &u64| (POSTPONEMENT_MS..DEADLINE_MS_MAX).contains(at);
                 key.expiry_ms =
                     key.expiry_ms.map(|at| if is_postponed(&at) { at - POSTPONEMENT_MS } else { at });
@@ -213,7 +223,8 @@ fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
     }
 }
 
-/// Whether the command `args` can carry data from one of the `incomplete` keys to another key.
+/// Whether the command `args` reads one of the `incomplete` keys and writes a key that is not among them. The
+/// written key may then get a wrong value too.
 fn reads_incomplete_key(db: u64, args: Args<'_>, incomplete: &HashSet<(u64, Vec<u8>)>) -> bool {
     let is_incomplete = |db: u64, key: &[u8]| incomplete.contains(&(db, key.to_vec()));
     let Some(command) = table::find_by_args(args).filter(|_| !incomplete.is_empty()) else { return false };
@@ -221,8 +232,8 @@ fn reads_incomplete_key(db: u64, args: Args<'_>, incomplete: &HashSet<(u64, Vec<
         && written_keys(db, args).into_iter().any(|(db, key)| !is_incomplete(db, key))
 }
 
-/// Whether the key's value caused the error. Redis then leaves the key unchanged as well, so the staged value
-/// is still right.
+/// Whether `error` was caused by the type or content of the key's value. Redis rejects such a command too,
+/// and leaves the key unchanged, so the value on the staging node is still correct.
 fn fails_in_redis_too(error: &ServerError) -> bool {
     error.code() == "WRONGTYPE" || sink::error_text(error).starts_with("value is not")
 }

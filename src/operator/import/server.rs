@@ -1,5 +1,5 @@
-//! Import from a running server with `SCAN`, then `DUMP` and `PTTL` for each key. This works with any Redis,
-//! even one that does not allow replication.
+//! Imports from a running server: lists the keys with `SCAN`, and reads each key with `DUMP` and `PTTL`. This
+//! works with any Redis, even one that does not allow replication.
 //!
 //! The result is not a point-in-time snapshot: each key is copied as it is when read, and later changes or
 //! deletes are not picked up.
@@ -18,25 +18,26 @@ use super::sink::{ImportValue, Sink, TIMEOUT, load_library};
 use super::{ImportError, ImportSummary, progress_bar};
 use crate::operator::status::NodeClient;
 
-/// Connect timeout. A server without TLS treats a TLS handshake as an incomplete request, and waits
-/// indefinitely.
+/// Timeout for connecting. Without it, a TLS connection to a port that does not use TLS would hang: the
+/// server treats the TLS handshake as an incomplete request, and waits indefinitely for the rest.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `COUNT` of each `SCAN`.
 const SCAN_COUNT: usize = 1_000;
-/// The initial number of keys per pipeline. It then adapts so that the replies total about
+/// The initial number of keys per pipeline. Later pipelines are sized so that the replies to each total about
 /// `PIPELINE_REPLY_BYTES`.
 const PIPELINE_KEYS_INITIAL: usize = 64;
 const PIPELINE_REPLY_BYTES: usize = 4 << 20;
-/// Longer strings are not decoded, but forwarded as `DUMP` payloads.
+/// The size of the longest string that is decoded and written with `SET`. A longer string is passed to
+/// `RESTORE` as a `DUMP` payload.
 const STRING_BYTES_MAX: u64 = 1 << 30;
 
-/// The progress bar for a copy of keys.
+/// The template of the progress bar that is shown while keys are copied.
 pub(super) const PROGRESS_TEMPLATE: &str = "{bar:30} {human_pos} of {human_len} keys  {per_sec}  {eta} left";
 
 /// A key read from a server.
 pub(super) struct DumpedKey {
     pub(super) name: Vec<u8>,
-    /// When it expires, as a Unix time in milliseconds.
+    /// When the key expires, as a Unix time in milliseconds.
     pub(super) expiry_ms: Option<u64>,
     /// The reply to `DUMP`.
     pub(super) payload: Vec<u8>,
@@ -45,7 +46,7 @@ pub(super) struct DumpedKey {
 impl DumpedKey {
     /// Queues the write of this key to database `db`.
     pub(super) fn put(&self, db: u64, sink: &mut Sink) -> Result<(), ImportError> {
-        // Type 0 is a string, which SET writes faster than RESTORE.
+        // A payload whose first byte is 0 holds a string. Decode it, because `SET` is faster than `RESTORE`.
         let string = self.payload.starts_with(&[0]).then(|| restore(&self.payload, STRING_BYTES_MAX));
         let value = match &string {
             Some(Ok(gyre_rdb::Value::String(string))) => ImportValue::String(string),
@@ -55,17 +56,19 @@ impl DumpedKey {
     }
 }
 
-/// How deadlines are read from a server.
+/// How the deadline (absolute expiry time) of a key is read from a server.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ExpirySource {
     /// With `PEXPIRETIME`, which needs Redis 7.
     Absolute,
-    /// With `PTTL`, added to the destination's clock, which is `skew_ms` ahead of this machine's.
+    /// With `PTTL`. The deadline is the TTL plus the current time on the clock of the destination, which is
+    /// `skew_ms` ahead of this machine's clock.
     Relative { skew_ms: i64 },
 }
 
 impl ExpirySource {
-    /// Relative to the clock of `target`, or to this machine's if the user may not run `TIME`.
+    /// Returns [`ExpirySource::Relative`] with the measured clock skew of `target`. Assumes no skew if `TIME`
+    /// fails on `target`, for example because the ACL user may not run it.
     fn for_target(target: &NodeClient) -> ExpirySource {
         let time =
             target.query(&["TIME"]).ok().and_then(|time| redis::from_redis_value::<(i64, i64)>(time).ok());
@@ -83,7 +86,8 @@ impl ExpirySource {
         }
     }
 
-    /// The Unix time in milliseconds to add to a just-received expiry reply to get an absolute deadline.
+    /// The offset, in milliseconds, that converts a reply to [`ExpirySource::command`] to a deadline. For
+    /// `PTTL` this is the current Unix time, so call it as soon as the reply has arrived.
     fn origin_ms(self) -> u64 {
         match self {
             ExpirySource::Absolute => 0,
@@ -97,7 +101,7 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Imports all keys from the server at `url`, or from all masters if it is part of a Redis Cluster.
+/// Imports all keys from the server at `url`, or from all masters if that server is part of a Redis Cluster.
 pub(super) fn import(
     target: &NodeClient,
     url: &str,
@@ -140,13 +144,14 @@ pub(super) fn import(
 
 fn connect(info: ConnectionInfo) -> Result<Connection, RedisError> {
     let connection = Client::open(info)?.get_connection_with_timeout(CONNECT_TIMEOUT)?;
-    // Without these, a source that vanishes without closing the connection would stall the import forever.
+    // Without these timeouts, a source that vanishes without closing the connection would stall the import
+    // forever.
     connection.set_read_timeout(Some(TIMEOUT))?;
     connection.set_write_timeout(Some(TIMEOUT))?;
     Ok(connection)
 }
 
-/// The database that `url` names: `3` of `redis://host:6379/3`.
+/// The database number in `url`, if it has one: 3 for `redis://host:6379/3`.
 fn database(url: &str) -> Option<u64> {
     url.split_once("://")?.1.split_once('/')?.1.split('?').next()?.parse().ok()
 }
@@ -171,8 +176,9 @@ fn import_from(
     Ok(())
 }
 
-/// Returns all database numbers and the approximate total key count. Databases that `INFO` reports as empty
-/// are included, because Gyre's key counts lag.
+/// Returns the numbers of all databases of the server, and the approximate total number of keys. Databases
+/// that `INFO` reports as empty are included, because the server may be a Gyre node, whose key counts in
+/// `INFO` can be out of date.
 pub fn databases(connection: &mut Connection) -> Result<(Vec<u64>, u64), RedisError> {
     let (counts, mut databases) = (key_counts(connection)?, Vec::new());
     for db in 0.. {
@@ -180,7 +186,8 @@ pub fn databases(connection: &mut Connection) -> Result<(Vec<u64>, u64), RedisEr
             databases.push(db);
             continue;
         };
-        // Any other failure, such as BUSY, must not be taken for the end of the databases.
+        // The end of the databases is reached only if `SELECT` fails with `ERR` or `NOPERM`, and `INFO` lists
+        // no keys in this or a later database. Any other failure, such as `BUSY`, is a real error.
         let is_past_last =
             matches!(error.code(), Some("ERR" | "NOPERM")) && counts.range(db..).next().is_none();
         if db == 0 || !is_past_last {

@@ -13,14 +13,16 @@ use redis::{Cmd, ConnectionLike, ServerError, Value};
 use super::{ImportError, ImportSummary};
 use crate::operator::status::{CliError, NodeClient};
 
+/// Number of writer threads, each of which has its own connection.
 const CONNECTIONS: usize = 8;
 /// Limits of one batch.
 const BATCH_KEYS: usize = 256;
 const BATCH_BYTES: usize = 1 << 20;
-/// Maximum attempts per batch, with linear backoff: 45 seconds of pauses in total.
+/// Maximum number of attempts to write a batch. The pause between attempts grows by [`BACKOFF_STEP`] each
+/// time, so the pauses total 45 seconds.
 const ATTEMPTS_MAX: u32 = 10;
 const BACKOFF_STEP: Duration = Duration::from_secs(1);
-/// Timeout of a reply. Restoring a large collection is slow.
+/// Timeout for each reply. It is long because `RESTORE` of a large collection is slow.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The value of a key.
@@ -31,7 +33,7 @@ pub(super) enum ImportValue<'a> {
     Dumped(&'a [u8]),
 }
 
-/// Commands on keys of one database.
+/// Commands that are sent in one pipeline. Each writes one key, and all keys are in the same database.
 #[derive(Debug, Default)]
 struct Batch {
     db: u64,
@@ -39,6 +41,8 @@ struct Batch {
     commands: Vec<u8>,
 }
 
+/// The destination of imported keys. It collects their writes in batches, which its writer threads send to
+/// one node.
 pub struct Sink {
     keep_existing: bool,
     batch: Batch,
@@ -50,7 +54,7 @@ pub struct Sink {
 impl Sink {
     /// Opens the connections. With `keep_existing`, existing keys are not replaced.
     pub fn open(target: &NodeClient, keep_existing: bool) -> Result<Sink, ImportError> {
-        // The bounded queue applies backpressure to the reader.
+        // The queue is bounded, so the thread that reads the source blocks if the writer threads fall behind.
         let (queue, batches) = mpsc::sync_channel(CONNECTIONS);
         let (batches, summary) = (Arc::new(Mutex::new(batches)), Arc::default());
         let mut writers = Vec::new();
@@ -62,8 +66,8 @@ impl Sink {
         Ok(Sink { keep_existing, batch: Batch::default(), queue, writers, summary })
     }
 
-    /// Queues the write of a key that expires at the Unix time `expiry_ms`. The deadline is absolute, so a
-    /// retry does not extend it.
+    /// Queues the write of a key that expires at the Unix time `expiry_ms`. The expiry time is absolute, so a
+    /// retry does not extend the key's lifetime.
     pub(super) fn put(
         &mut self,
         db: u64,
@@ -74,7 +78,8 @@ impl Sink {
         self.send(db, key, &command(key, expiry_ms, value, self.keep_existing))
     }
 
-    /// Queues `command`, which writes `key` in database `db`. It may be executed more than once.
+    /// Queues `command`, which writes `key` in database `db`. The command must be idempotent, because it may
+    /// be executed more than once.
     pub fn send(&mut self, db: u64, key: &[u8], command: &Cmd) -> Result<(), ImportError> {
         let is_full = self.batch.keys.len() >= BATCH_KEYS || self.batch.commands.len() >= BATCH_BYTES;
         if is_full || self.batch.db != db {
@@ -117,7 +122,8 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 /// The command that writes a key.
 fn command(key: &[u8], expiry_ms: Option<u64>, value: ImportValue<'_>, keep_existing: bool) -> Cmd {
-    // SET rejects 0, and for RESTORE it means no deadline.
+    // Replace an expiry time of 0 by 1, because `SET` rejects 0, and `RESTORE` takes it to mean that the key
+    // never expires.
     let expiry_ms = expiry_ms.map(|at| at.max(1));
     match value {
         ImportValue::String(string) => {
@@ -153,7 +159,7 @@ pub fn connect(target: &NodeClient) -> Result<redis::Connection, CliError> {
     Ok(connection)
 }
 
-/// Loads a library of functions, replacing one of the same name.
+/// Loads a function library into `target`, replacing any library of the same name.
 pub(super) fn load_library(
     target: &NodeClient,
     source: &[u8],
@@ -169,7 +175,7 @@ pub(super) fn load_library(
     Ok(())
 }
 
-/// A writer thread's connection.
+/// The state of one writer thread, which takes batches from the queue and sends them over its own connection.
 struct BatchWriter {
     target: NodeClient,
     connection: redis::Connection,
@@ -192,8 +198,8 @@ impl BatchWriter {
         }
     }
 
-    /// Sends `count` pipelined `commands` and returns their replies. An error means that they should be
-    /// retried.
+    /// Sends `count` pipelined `commands` and returns their replies. If this returns an error, the caller
+    /// should send the commands again.
     fn send_pipeline(&mut self, commands: &[u8], count: usize) -> Result<Vec<Value>, CliError> {
         let replies = self.connection.req_packed_commands(commands, 0, count);
         let replies = replies.map_err(|error| self.target.error(&error))?;
@@ -207,15 +213,15 @@ impl BatchWriter {
         Ok(replies)
     }
 
-    /// Writes one batch. An error means that it should be retried.
+    /// Writes one batch. If this returns an error, the caller should retry the batch.
     fn write(&mut self, batch: &Batch, is_retry: bool) -> Result<(), CliError> {
-        // After a timeout, the old connection may hold half a request, or late replies that would be mistaken
-        // for new ones.
+        // Reconnect for a retry. After a timeout, the old connection may hold half a request, or late replies
+        // that would be mistaken for new ones.
         if is_retry {
             self.connection = connect(&self.target)?;
         }
-        // Send SELECT separately: if it were rejected in the pipeline, the following commands would go to the
-        // wrong database.
+        // Send `SELECT` separately: if it were rejected in the pipeline, the following commands would go to
+        // the wrong database.
         let selected = self.send_pipeline(&redis::cmd("SELECT").arg(batch.db).get_packed_command(), 1)?;
         if let Some(Value::ServerError(error)) = selected.first() {
             let reason = format!("database {}: {}", batch.db, error_text(error));

@@ -1,9 +1,10 @@
 //! The staging node: a private, temporary single-node server on which `gyre import` replays an append-only
 //! file.
 //!
-//! The importer does not start the server itself. It starts a [supervisor](supervise), which stops the server
-//! and removes its directory when the supervisor's standard input is closed. The kernel closes that pipe
-//! however the importer ends, so even SIGKILL leaves no process and no files behind.
+//! The importer does not start the server itself. It starts a [supervisor](supervise) process, whose standard
+//! input is a pipe from the importer. The supervisor starts the server. When the pipe is closed, the
+//! supervisor stops the server and removes the server's directory. The kernel closes the pipe no matter how
+//! the importer ends, so even SIGKILL leaves no process and no files behind.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -26,8 +27,8 @@ pub const SUPERVISOR_COMMAND: &str = "import-staging";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The staging node's settings. Its data is disposable, and its limits are as high as possible, because the
-/// target cluster decides what it accepts.
+/// The staging node's settings. The node needs no durability, because its data is temporary. Its limits are
+/// as high as possible, so that only the limits of the target cluster determine which keys can be imported.
 const SETTINGS: [(&str, &str); 12] = [
     ("GYRE_BIND", "127.0.0.1"),
     ("GYRE_HTTP_PORT", "0"),
@@ -45,7 +46,7 @@ const SETTINGS: [(&str, &str); 12] = [
 
 /// A running staging node. Dropping it stops the node and removes its data.
 pub(super) struct StagingNode {
-    /// Its address and its random password.
+    /// A client for the staging node, with the node's address and random password.
     pub(super) target: NodeClient,
     supervisor: Child,
 }
@@ -56,10 +57,10 @@ impl StagingNode {
         let mut staging = StagingNode::spawn().map_err(ImportError::staging)?;
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            // A write is rejected until the node has bootstrapped and trusts its clock.
+            // A write is rejected until the node has bootstrapped and has finished checking its clock.
             let probe = staging.target.query(&["FLUSHDB"]);
             if let Some(status) = staging.supervisor.try_wait().map_err(ImportError::staging)? {
-                return Err(ImportError::staging(format!("it did not start ({status})")));
+                return Err(ImportError::staging(format!("the node did not start ({status})")));
             }
             match probe {
                 Ok(_) => return Ok(staging),
@@ -73,7 +74,8 @@ impl StagingNode {
         let (port, peer_port) = free_ports()?;
         let password = random_name();
         let mut command = Command::new(std::env::current_exe()?);
-        // The operator's settings are meant for the real nodes.
+        // Remove the `GYRE_` variables that the operator has set, because they are meant for the cluster's
+        // nodes.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"GYRE_"))
         {
             command.env_remove(name);
@@ -93,7 +95,8 @@ impl StagingNode {
 
 impl Drop for StagingNode {
     fn drop(&mut self) {
-        // `wait` closes the supervisor's standard input first. The supervisor prints its own errors.
+        // `wait` first closes the supervisor's standard input, which makes the supervisor clean up and exit.
+        // The result can be ignored, because the supervisor prints its own errors.
         let _ = self.supervisor.wait();
     }
 }

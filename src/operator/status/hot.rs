@@ -8,6 +8,8 @@ use super::{CliError, NodeClient, field, json, print, table};
 
 /// Prints the most frequently accessed keys in the cluster.
 pub fn hot(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
+    // For each key name and database: the reads per second and the writes per second, summed over all nodes,
+    // and the size of the value in bytes.
     let mut keys: HashMap<(String, u64), [u64; 3]> = HashMap::new();
     for node in target.live_nodes()? {
         for key in json(&node.query(&["GYRE", "HOTKEYS", "128"])?).as_array().into_iter().flatten() {

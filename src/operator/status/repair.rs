@@ -12,14 +12,16 @@ use super::{CliError, NodeClient, field, json, print, table};
 
 /// Interval at which the nodes are polled for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Number of consecutive idle polls that count as done. Work that one node has just requested from another
-/// appears only at the next poll.
+/// The repair counts as done once this many consecutive polls have found no running or waiting session. One
+/// poll is not enough, because a session that one node has just requested from another appears only at the
+/// next poll.
 const IDLE_POLLS_UNTIL_DONE: u32 = 3;
 
 /// The data to repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RepairScope {
-    /// The target node's slots, against all their other replicas.
+    /// The slots of the node that receives the command. That node compares each slot with all other replicas
+    /// of the slot.
     Node,
     Slot(u16),
     /// All slots on all nodes.
@@ -73,7 +75,9 @@ pub fn status(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
 
 /// One progress bar per anti-entropy session.
 struct ProgressBars {
+    /// The display that holds all bars; `None` if no bars are shown.
     all: Option<MultiProgress>,
+    /// The bar of each running session, by the IDs of the reporting node and of its peer.
     bars: BTreeMap<(String, String), ProgressBar>,
 }
 

@@ -21,7 +21,8 @@ use crate::client::monitoring::overview::{NodeOverview, Overview};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Shows the cluster until the user quits. Without a terminal, prints one JSON snapshot.
+/// Shows a live overview of the cluster until the user quits. With `as_json`, or if standard output is not a
+/// terminal, prints the overview once as JSON instead.
 pub fn top(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
     let mut cached = None;
     if as_json || !io::stdout().is_terminal() {
@@ -40,7 +41,8 @@ pub fn top(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
     Ok(result?)
 }
 
-/// Fetches the overview, reusing the connection `cached` until it fails.
+/// Fetches the overview. The connection is kept in `cached_connection` and reused by later calls, until a
+/// query on it fails.
 fn fetch_overview<T: DeserializeOwned>(
     target: &NodeClient,
     cached: &mut Option<redis::Connection>,
@@ -138,6 +140,7 @@ fn headline(
     text
 }
 
+/// The cells of one node's row in the table of nodes.
 fn node(NodeOverview { address, state, streamed_percent, traffic, load, .. }: &NodeOverview) -> Vec<String> {
     let progress = streamed_percent.map(|percent| format!(" {percent}%")).unwrap_or_default();
     let mut row = vec![address.clone(), format!("{state}{progress}")];
@@ -157,8 +160,9 @@ fn node(NodeOverview { address, state, streamed_percent, traffic, load, .. }: &N
     row
 }
 
-/// A table with left-aligned names and right-aligned numbers. Names may be truncated, but numbers never are:
-/// columns that exceed `width` are omitted.
+/// A table with left-aligned names in its first column, and right-aligned values, mostly numbers, in the
+/// other columns. A name may be truncated, but a value never is: columns that do not fit into `width` are
+/// omitted.
 fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>, width: u16) -> Table<'static> {
     let header: Vec<String> = header.iter().map(ToString::to_string).collect();
     let rows: Vec<_> = rows.collect();
@@ -180,14 +184,17 @@ fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>, width: u16) -
     Table::new(rows.into_iter().map(row), &widths).header(row(header).reversed()).column_spacing(2)
 }
 
+/// Converts a number of lines or characters to the type that `ratatui` uses for sizes.
 fn terminal_cells(count: usize) -> u16 {
     u16::try_from(count).unwrap_or(u16::MAX)
 }
 
+/// Formats a duration that is given in microseconds.
 fn micros(micros: Option<u64>) -> String {
     micros.map_or("-".into(), |micros| format!("{:.1?}", Duration::from_micros(micros)))
 }
 
+/// Formats a duration that is given in seconds.
 fn seconds(seconds: u64) -> String {
     format!("{:#}", HumanDuration(Duration::from_secs(seconds)))
 }

@@ -11,15 +11,16 @@ use super::{CliError, NodeClient, field, json, print, table};
 
 /// Interval at which the node is polled for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of consecutive idle polls that count as done: five seconds, because a node that has just started
-/// may not be known yet.
+/// The wait ends once this many consecutive polls (five seconds) have found no ring transition in progress.
+/// One poll is not enough, because the queried node may not yet know of a new node that has just started and
+/// is about to join.
 const IDLE_POLLS_UNTIL_DONE: u32 = 10;
 
 /// Output options.
 #[derive(Clone, Copy, Debug)]
 pub struct OutputOptions {
     pub as_json: bool,
-    /// Wait until the ring transition has completed.
+    /// Whether to wait until the ring transition has completed.
     pub wait: bool,
 }
 

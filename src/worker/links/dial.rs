@@ -1,5 +1,6 @@
 //! Maintains this worker's outbound link to every member. Seeds are dialed until the cluster has
-//! bootstrapped, and whenever a member is unreachable: it may have a new address that a seed knows.
+//! bootstrapped. After that, they are dialed again whenever a member is unreachable, because the member may
+//! have a new address that a seed knows.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -51,10 +52,11 @@ pub(super) fn members(worker: &Rc<Worker>) {
 pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
     let mut retry = RETRY_MIN;
     let mut last_error = String::new();
-    // The node that was found at the seed's address.
+    // If `target` is a seed: the ID of the node at the seed's address, once a handshake has revealed it.
     let mut seed_node = None;
     if matches!(target, DialTarget::Seed(_)) && worker.node().is_bootstrapped() {
-        // Try the members first: their addresses are most likely unchanged.
+        // Delay dialing the seed, so that the tasks that dial members connect first. The members' stored
+        // addresses are most likely still valid.
         tokio::time::sleep(RETRY_MAX).await;
     }
     while let Some(address) = address(&worker, &target) {
@@ -65,8 +67,9 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
         let is_redundant = match target {
             DialTarget::Member(id) | DialTarget::Discovered(id, _) => is_linked(id),
             DialTarget::Seed(_) => {
-                // Dial each seed once even if all members are connected: another process with this node's ID
-                // may be running there.
+                // Dial each seed at least once, even if all members are connected, because another process
+                // with this node's ID may be running at the seed's address. Once the node at that address is
+                // known, skip the seed if that node is connected, or if all members are.
                 let is_known = seed_node.is_some_and(|id| is_linked(id) || !is_any_missing(&worker));
                 worker.node().is_bootstrapped() && is_known
             }
@@ -102,8 +105,8 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
     }
 }
 
-/// Waits before the next attempt: for `delay_max`, or until the peer connects to this node, which it does as
-/// soon as it is back.
+/// Waits for `delay_max` before the next connection attempt. The wait ends early if the peer connects to this
+/// node, which a peer does as soon as it is running again.
 async fn back_off(worker: &Worker, target: &DialTarget, delay_max: Duration) {
     let inbound_handshakes = || match target {
         DialTarget::Member(id) | DialTarget::Discovered(id, _) => worker.node().peers.inbound_handshakes(*id),
@@ -173,8 +176,9 @@ async fn connect(worker: &Rc<Worker>, address: &str, target: &DialTarget) -> Res
             // Replies outstanding on the replaced link are lost.
             tick.core.peer_down(tick.shell, tick.now, id);
         }
-        // The clock probe must be the first message. If this node's clock is ahead, the peer closes the link at
-        // any other, and this node needs the reply in order to correct its clock.
+        // The first message must be a `Ping`, whose reply tells this node the peer's time. If this node's
+        // clock is too far ahead, the peer closes the link when it receives any other kind of message, and
+        // this node needs the reply to the `Ping` in order to correct its clock.
         tick.shell.outboxes.send(id, &Message::Ping { nonce: tick.now.mono.0 }, tick.node.clock.now());
         tick.core.peer_up(tick.shell, id);
         tick.worker.clients().send_subscriptions(tick, id);

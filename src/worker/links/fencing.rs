@@ -1,11 +1,13 @@
 //! Identity fencing: admits only one process per node ID.
 //!
-//! A peer may connect while this node still has links to another process with the same ID. Either the peer
-//! runs on a copy of that node's data directory, or the node has restarted and the old links have not yet
-//! been detected as dead. To distinguish the cases, this node pings the connected process. Only one process
-//! can use a directory at a time, so a process that answers a ping sent after the new handshake cannot be the
-//! newcomer's predecessor. The newcomer is admitted once the old links close, and rejected if the ping is
-//! answered.
+//! A new process may connect while this node still has links to an old process with the same node ID. There
+//! are two possible causes. Either the new process runs on a copy of the old process's data directory, or the
+//! peer has restarted and this node has not yet detected that the old links are dead.
+//!
+//! To distinguish the cases, this node pings the old process. Only one process can use a data directory at a
+//! time, so after a restart the old process cannot answer a ping that was sent after the new process's
+//! handshake. The new process is therefore rejected if the ping is answered, and admitted once the old links
+//! have closed.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,8 +23,8 @@ use crate::worker::links::handshake::ConnectError;
 use crate::worker::node::Node;
 use crate::worker::tick::blocking;
 
-/// How long to wait for a connected process to answer. After that, the new peer must retry until the old
-/// links close.
+/// How long to wait for the old process to answer a ping. After that the handshake fails, and the new process
+/// must keep reconnecting until the old links have closed.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between pings.
 const PING_INTERVAL: Duration = Duration::from_millis(100);
@@ -52,7 +54,8 @@ pub(super) async fn is_duplicate(
     Ok(false)
 }
 
-/// Sends `peer` a clock probe, which only a live process can answer.
+/// Sends a `Ping` to the connected process of `peer`. Unlike a TCP acknowledgment, an answer proves that the
+/// process is alive.
 fn send_ping(worker: &Rc<Worker>, peer: NodeId) {
     worker.step(|tick| {
         let ping = Message::Ping { nonce: tick.now.mono.0 };
@@ -69,12 +72,13 @@ pub(super) fn latest_incarnation(node: &Node, id: NodeId) -> u64 {
         .map_or(0, |member| member.incarnation)
 }
 
-/// Checks `incarnation`, the latest one of this node that a peer has seen, and returns whether the data
-/// directory knows it.
+/// Checks whether this node's data directory is up to date. `incarnation` is the latest incarnation number of
+/// this node that a peer has seen. Returns whether that number is in the data directory's history of
+/// incarnations.
 ///
-/// If not, the directory is a stale copy, and another process has run as this node since. This process then
-/// stops serving replica reads until anti-entropy has completed, and moves to a higher incarnation. If the
-/// copy is older than `tombstone-grace`, the process shuts down instead.
+/// If it is not, the directory is a stale copy: another process has run as this node since the copy was made.
+/// This process then stops serving replica reads until anti-entropy has completed, and moves to a higher
+/// incarnation. If the copy is older than `tombstone-grace`, the process shuts down instead.
 pub(super) async fn check_own_incarnation(node: &Arc<Node>, incarnation: u64) -> bool {
     if !node.is_bootstrapped() || node.identity.knows(incarnation) {
         return true;
@@ -83,7 +87,7 @@ pub(super) async fn check_own_incarnation(node: &Arc<Node>, incarnation: u64) ->
         (node.identity.downtime_before(node.started_at), node.config.load().tombstone_grace_seconds());
     if idle > Duration::from_secs(grace) {
         node.stop_with_error(&format!(
-            "the data directory is a stale copy, at least {} h old: another process has run as this node since it was made. Peers have \
+            "the data directory is a stale copy, at least {} h old: another process has run as this node since the copy was made. Peers have \
              purged the tombstones of that time (see tombstone-grace), so deleted keys would reappear. Move the directory away and start \
              this node with --node-id {} to restore its data from the other replicas. To inspect the copy, start it with --new-cluster",
             idle.as_secs() / 3_600,
@@ -93,7 +97,7 @@ pub(super) async fn check_own_incarnation(node: &Arc<Node>, incarnation: u64) ->
     }
     tracing::warn!(
         incarnation,
-        "the data directory is a stale copy: another process has run as this node since it was made. This node serves no replica reads \
+        "the data directory is a stale copy: another process has run as this node since the copy was made. This node serves no replica reads \
          until anti-entropy has completed"
     );
     let shared_node = Arc::clone(node);

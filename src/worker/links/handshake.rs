@@ -32,8 +32,8 @@ pub(super) enum ConnectError {
     /// accepted.
     #[error("the peer was down for longer than tombstone-grace and must rejoin empty: its data is rejected")]
     ExpiredMember,
-    /// Another process with the peer's ID is connected but unresponsive. The peer may be its successor or a
-    /// duplicate.
+    /// Another process with the peer's ID is connected but unresponsive. It is not yet known whether the peer
+    /// has replaced that process after a restart, or runs at the same time as a duplicate.
     #[error("another process with the peer's node ID may still be running")]
     PreviousProcessUnresponsive,
     /// Another process with the peer's ID is alive.
@@ -47,7 +47,8 @@ pub(super) enum ConnectError {
     /// The cluster has seen an incarnation of this node that its data directory has no record of.
     #[error("this node is running on a stale copy of its data directory")]
     StaleDataDirectory,
-    /// The peer is unauthenticated, and could bypass the ACL.
+    /// The peer is not authenticated and runs as another Unix user. Accepting it would let that user bypass
+    /// the ACL.
     #[error(
         "the peer runs as another Unix user and is not authenticated: set the same cluster-secret on all nodes"
     )]
@@ -55,7 +56,7 @@ pub(super) enum ConnectError {
     /// The connection failed.
     #[error(transparent)]
     Connection(#[from] io::Error),
-    /// The other side timed out.
+    /// The other side did not accept the connection or finish the handshake in time.
     #[error("the peer did not finish the handshake in {} s", HANDSHAKE_TIMEOUT.as_secs())]
     TimedOut,
 }
@@ -74,7 +75,8 @@ pub(super) fn identity(node: &Node) -> NodeIdentity {
 }
 
 /// Performs the handshake on an outbound connection. Returns the peer and the bytes received after the
-/// handshake. Aborts if the remote node satisfies `is_redundant`.
+/// handshake. Fails with [`ConnectError::AlreadyConnected`] if `is_redundant` returns `true` for the remote
+/// node's ID.
 pub(super) async fn outbound(
     stream: &mut NetStream,
     worker: &Rc<Worker>,
@@ -87,7 +89,8 @@ pub(super) async fn outbound(
     if fencing::is_duplicate(worker, &peer).await? {
         return Err(ConnectError::DuplicateProcess);
     }
-    // Must be checked before any request or reply is exchanged.
+    // Check for a stale data directory before any request or reply is exchanged, so that this node never
+    // serves stale data to the peer.
     if !fencing::check_own_incarnation(node, peer.last_seen_incarnation).await {
         return Err(ConnectError::StaleDataDirectory);
     }
@@ -158,7 +161,9 @@ async fn run(
     }
 }
 
-/// Rejects an unauthenticated peer, unless it could access all data anyway.
+/// Rejects a peer that has authenticated with neither a secret nor a certificate, unless it could access all
+/// data anyway. It could if the ACL allows everything to clients without credentials, or if it runs as the
+/// same Unix user as this node and so can read the data directory.
 async fn check_owner(stream: &NetStream, node: &Node) -> Result<(), ConnectError> {
     let config = node.config.load_full();
     let is_authenticated = config.has_peer_authentication() || !config.peer_secret().is_empty();

@@ -1,9 +1,11 @@
-//! A worker's peer connections: one outbound link to its [partner](gyre_cluster::handshake::partner_worker) on every
-//! other node, and the inbound links from other nodes' workers.
+//! A worker's peer connections (*links*). A worker dials one outbound link to every other node, where the
+//! link is served by one particular worker, its [partner](gyre_cluster::handshake::partner_worker). It also
+//! serves the inbound links that workers of other nodes have dialed.
 //!
-//! The side that dials sends the requests. Two nodes with two workers each therefore have four links between
-//! them, and no worker hands a request to another. Replies use the replier's outbound link to the same worker
-//! if it has one, or else the link of the request. Worker 0's links carry only control plane traffic.
+//! Requests are sent by the side that has dialed the link. Two nodes with two workers each therefore have
+//! four links between them, and no worker has to hand a request to another worker of its node. A worker
+//! replies on its own outbound link to the requesting worker if it has one, or else on the link on which the
+//! request arrived. The links of worker 0 carry only control plane traffic.
 
 pub mod dial;
 mod fencing;

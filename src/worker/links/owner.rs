@@ -1,8 +1,9 @@
 //! Finds the Unix user that owns the other end of a loopback connection.
 //!
-//! Without a shared secret the peer port is bound to loopback, but any local process can reach it. A process
-//! of the node's own user gains nothing by that, because it can read the data directory. Processes of other
-//! users are rejected unless the node knows that clients without credentials may do everything.
+//! If the nodes share no secret with which to authenticate each other, the peer port is bound to loopback,
+//! but any local process can still connect to it. A process that runs as the same Unix user as the node gains
+//! nothing by connecting, because it can already read the data directory. Processes of other users are
+//! rejected, unless the ACL users have been loaded and allow everything to clients without credentials.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr};
@@ -14,12 +15,13 @@ use socket2::{Domain, Protocol, Socket, Type};
 #[derive(Debug, PartialEq, Eq)]
 struct SocketInfo {
     uid: u32,
-    /// Whether it is connected and a process holds it. The kernel attributes other sockets to root.
+    /// Whether the socket is connected and a process still has it open. If not, `uid` is meaningless, because
+    /// the kernel reports root as the owner of such a socket.
     is_open: bool,
 }
 
-/// Whether this process's user owns the socket at `remote` that is connected to `local`. Returns `false` if the
-/// kernel does not know that socket. May block.
+/// Whether this process's user owns the socket at `remote` that is connected to `local`. Returns `false` if
+/// the kernel has no record of that socket. May block.
 pub(super) fn is_own_user(local: SocketAddr, remote: SocketAddr) -> bool {
     let [local, remote] = [local, remote].map(canonical);
     let remote_socket = query(remote, local).ok().or_else(|| search_tables(remote, local));
@@ -30,8 +32,9 @@ fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Looks up the socket from `source` to `destination` in constant time. The layouts are those of `nlmsghdr`,
-/// `inet_diag_req_v2` and `inet_diag_msg` in sock_diag(7).
+/// Looks up the socket from `source` to `destination` in constant time, with a netlink request. The request
+/// and the reply have the binary layouts of the structs `nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg` in
+/// sock_diag(7).
 fn query(source: SocketAddr, destination: SocketAddr) -> io::Result<SocketInfo> {
     const AF_NETLINK: i32 = 16;
     const NETLINK_SOCK_DIAG: i32 = 4;
@@ -65,7 +68,7 @@ fn query(source: SocketAddr, destination: SocketAddr) -> io::Result<SocketInfo> 
     let mut socket =
         Socket::new(Domain::from(AF_NETLINK), Type::DGRAM, Some(Protocol::from(NETLINK_SOCK_DIAG)))?;
     socket.write_all(&request.concat())?;
-    // The rest of the datagram is discarded.
+    // The buffer holds only `nlmsghdr` and `inet_diag_msg`. The kernel discards the rest of the reply.
     let mut reply = [0; 88];
     if socket.read(&mut reply)? < reply.len() || [reply[4], reply[5]] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
         return Err(io::ErrorKind::NotFound.into());
@@ -75,7 +78,8 @@ fn query(source: SocketAddr, destination: SocketAddr) -> io::Result<SocketInfo> 
     Ok(SocketInfo { uid: u32::from_ne_bytes([uid_0, uid_1, uid_2, uid_3]), is_open })
 }
 
-/// Fallback for kernels without sock_diag. Takes time proportional to the number of sockets on the machine.
+/// Like [`query`], but searches the socket tables in `/proc/net`, for kernels without sock_diag. Takes time
+/// proportional to the number of sockets on the machine.
 fn search_tables(source: SocketAddr, destination: SocketAddr) -> Option<SocketInfo> {
     let is_wanted = |entry: &TcpNetEntry| {
         [entry.local_address, entry.remote_address].map(canonical) == [source, destination]

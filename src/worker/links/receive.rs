@@ -34,25 +34,28 @@ const READ_BYTES_MIN: usize = 64 << 10;
 const EXPIRED_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 thread_local! {
-    /// Limits the rate at which other local users can cause log lines.
+    /// Rate-limits the warning about rejected connections from other Unix users, so that such a user cannot
+    /// flood the log.
     static OTHER_USER_LOG_LIMITER: RefCell<LogLimiter> = RefCell::default();
 }
 
 /// The direction in which a link was established.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkDirection {
-    /// Outbound, with this ID. Carries this node's messages. The peer replies on it only while it has no
-    /// outbound link of its own.
+    /// This node has dialed the link, and sends its requests and replies on it. The peer replies on this link
+    /// only while it has no outbound link of its own to this worker.
     Outbound(LinkId),
-    /// Inbound, with this ID. Carries the peer's requests and replies.
+    /// The peer has dialed the link, and sends its requests and replies on it.
     Inbound(LinkId),
-    /// Inbound from an expired member. Only its topology is accepted.
+    /// An expired member has dialed the link. All of its messages are ignored, except those that carry its
+    /// topology.
     ExpiredMember,
 }
 
-/// Performs the handshake on an inbound connection, and hands the link to the partner of the remote worker.
-/// Runs on the control plane's worker, so that a slow handshake delays no client. `handshake_guard` is held until the
-/// handshake is over.
+/// Performs the handshake on an inbound connection, and hands the link to the local worker that is
+/// [paired](partner_worker) with the remote worker. Runs on the control plane's worker, so that a slow
+/// handshake delays no client. `handshake_guard` counts this connection toward the limit on unauthenticated
+/// peer connections, and is held until the handshake is over.
 pub fn accept(worker: &Rc<Worker>, stream: DetachedStream, handshake_guard: Weak<()>) {
     let worker = Rc::clone(worker);
     spawn_local(async move {
@@ -90,7 +93,8 @@ pub fn accept(worker: &Rc<Worker>, stream: DetachedStream, handshake_guard: Weak
     });
 }
 
-/// Serves a peer's requests until it closes the link.
+/// Serves a peer's requests until the link closes. `rest` holds the bytes that have arrived after the
+/// handshake.
 async fn serve(worker: Rc<Worker>, stream: DetachedStream, peer: AuthenticatedPeer, rest: BytesMut) {
     let Ok(stream) = stream.attach() else { return };
     let (read, write) = stream.split();
@@ -99,7 +103,8 @@ async fn serve(worker: Rc<Worker>, stream: DetachedStream, peer: AuthenticatedPe
     let id = worker.step(|tick| tick.shell.outboxes.assign_id(Rc::clone(&link)));
     let reason = read_frames(&worker, read, rest, &peer, LinkDirection::Inbound(id)).await;
     tracing::debug!(peer = %peer.identity.node, reason, "an inbound peer connection has closed");
-    // Flush first, so that a peer rejected for clock skew still learns this node's clock.
+    // Flush before closing, so that a peer whose messages were rejected for clock skew still receives the
+    // reply to its `Ping`, which tells it this node's time.
     link.flush();
     link.close();
     worker.clients().link_closed(&worker, id);
@@ -107,15 +112,16 @@ async fn serve(worker: Rc<Worker>, stream: DetachedStream, peer: AuthenticatedPe
         tick.shell.outboxes.remove_id(id);
         tick.core.link_closed(id);
         if tick.shell.outboxes.expects_replies_on(&link) {
-            // The outbound link is still open, but the replies expected on this link are lost.
+            // The outbound link is still open, but the replies expected on this link are lost. Report the
+            // peer as down, so that the coordinator stops waiting for those replies, and then as up again.
             tick.core.peer_down(tick.shell, tick.now, from);
             tick.core.peer_up(tick.shell, from);
         }
     });
 }
 
-/// Sends an expired member the topology that marks it as expired, and listens for a topology showing that it
-/// has rejoined empty.
+/// Sends an expired member the topology that marks it as expired, and waits briefly for the member to send a
+/// topology which shows that it has rejoined empty.
 async fn notify_expired_member(
     worker: &Rc<Worker>,
     stream: NetStream,
@@ -135,7 +141,8 @@ async fn notify_expired_member(
         link.flush();
     }
     let reading = read_frames(worker, read, rest, peer, LinkDirection::ExpiredMember);
-    // The peer reconnects afterward, whatever its state.
+    // A timeout is not an error: the peer connects again after the link is closed, whether or not it has
+    // rejoined.
     let _ = tokio::time::timeout(EXPIRED_MEMBER_TIMEOUT, reading).await;
     link.close();
 }
@@ -176,8 +183,8 @@ pub async fn read_frames(
     }
 }
 
-/// Processes all complete frames in `buffer`. Returns the bytes consumed, and the bytes that the next frame
-/// needs.
+/// Processes all complete frames in `buffer`. Returns the number of bytes consumed, and the number of bytes
+/// that must be in the buffer before the next frame can be processed.
 fn process_frames(
     tick: &mut Tick<'_>,
     reassembler: &mut Reassembler,
@@ -300,7 +307,8 @@ fn process_message(
             }
             LinkDirection::ExpiredMember => {}
         },
-        // Sent by a newer peer during a rolling upgrade.
+        // Ignore a message of an unknown kind. A peer that runs a newer release may send one during a rolling
+        // upgrade.
         Err(DecodeError::UnknownKind { .. }) => {}
         Err(error) => return Err(error.to_string()),
     }
@@ -341,8 +349,9 @@ fn process_expired_member_message(
     }
 }
 
-/// Handles a clock probe or its reply. These bypass the drift check, because they are needed to determine
-/// which clock is wrong.
+/// Handles a `Ping` or its reply, a `Pong`, by which nodes compare their clocks. Unlike other messages, these
+/// are accepted even if their timestamp is too far ahead, because they are needed to determine which node's
+/// clock is wrong.
 fn process_clock_message(
     tick: &mut Tick<'_>,
     incoming: &IncomingMessage<'_>,

@@ -26,7 +26,7 @@ fn operations_decode_in_insertion_order() {
     batch.delete(Family::Hints, b"hint");
     assert_eq!((batch.len(), batch.newest()), (2, Hlc(9)));
     let encoded = batch.encoded().to_vec();
-    assert_eq!(encoded[8..12], 7u32.to_le_bytes(), "rows, index entry, metadata record, hint, deletions");
+    assert_eq!(encoded[8..12], 7u32.to_le_bytes(), "2 rows, 1 expiry entry, 1 record, 1 hint, 2 deletions");
     let decoded: Vec<Operation<'_>> = operations(&encoded).map(Result::unwrap).collect();
     let families: Vec<Family> = decoded.iter().map(|operation| operation.family).collect();
     use Family::{Expiry, Hints, Meta, Rows};

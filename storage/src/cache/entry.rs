@@ -10,12 +10,13 @@ use crate::row::{Body, Cell, Row};
 use crate::version::Version;
 use crate::visibility::Visibility;
 
-/// A cached key. One allocation holds the database number, the key bytes and, from `start` on, the encoded
-/// record. Elements are held separately.
+/// A cached key and its record. `bytes` holds the database number, the key and, from the offset `start` on,
+/// the encoded record without its elements. The elements are in `collection`.
 pub(super) struct Entry {
     pub(super) hash: u64,
     pub(super) bytes: Arc<[u8]>,
     pub(super) start: u32,
+    /// Whether the entry was looked up since eviction last examined it.
     pub(super) visited: bool,
     pub(super) collection: Option<Arc<Collection>>,
 }
@@ -44,7 +45,8 @@ impl Entry {
 }
 
 /// Encodes the result of merging `row` with `entry` into `scratch`. Returns the change in the key's effective
-/// expiry, or `None` if the row leaves the entry unchanged.
+/// expiry (the time from which the key no longer exists for reads), or `None` if the row leaves the entry
+/// unchanged.
 pub(super) fn merge_into(
     entry: &Entry,
     row: &Row<'_>,
@@ -73,7 +75,9 @@ pub(super) fn merge_into(
     }
     let effective_expiry = |record| visibility.effective_expiry(row.key.slot(), row.key.db, record);
     let before = effective_expiry(record.clone());
-    // A counter row based on a register that has not arrived yet replaces the actor's currently visible row.
+    // An increment of a live key leaves the effective expiry unchanged, but only if its base is the current
+    // register row. A counter row whose base has not arrived yet is not visible, and it still replaces the
+    // actor's visible counter row, so it can make the key disappear.
     let is_increment_of_live_key = before != EffectiveExpiry::ABSENT
         && matches!(row.body, Body::Counter { base, .. } if base == record.base());
     let after = if is_increment_of_live_key && !record.has_sibling_cells() {

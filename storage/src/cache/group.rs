@@ -1,4 +1,6 @@
-//! Groups of the row cache: counters of in-flight rows, and the mapping from key hashes to groups.
+//! The mapping of key hashes to the row cache's *stripes*, each of which has its own lock and hash table, and
+//! to the *groups* within a stripe. A group counts the rows of its keys whose commit is in progress. See the
+//! [parent module](super) for how these counts keep the cache from becoming stale.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,13 +9,14 @@ use crate::version::{Hlc, Version};
 pub(super) const STRIPES: usize = 256;
 pub(super) const GROUPS_PER_STRIPE: usize = 256;
 
-/// The state of a group. The fields are adjacent so that an access costs a single cache miss.
+/// The state of a group. The fields are adjacent so that an access costs a single CPU cache miss.
 pub(super) struct Group {
+    /// The number of rows whose commit has begun.
     pub(super) started: AtomicU64,
-    /// Changes only under the stripe's lock.
+    /// The number of rows whose commit has finished. Changes only under the stripe's lock.
     pub(super) finished: AtomicU64,
-    /// High-water mark: the highest finished version, as timestamp and node ID. Accessed only under the
-    /// stripe's lock.
+    /// High-water mark: the highest version of any finished row, as timestamp and node ID. Accessed only
+    /// under the stripe's lock.
     mark: [AtomicU64; 2],
 }
 
@@ -36,7 +39,7 @@ impl Group {
     }
 }
 
-/// A stripe index and a global group index.
+/// The index of a key's stripe, and the index of its group among the groups of all stripes.
 pub(super) struct GroupLocation {
     pub(super) stripe: usize,
     pub(super) group: usize,
@@ -44,8 +47,8 @@ pub(super) struct GroupLocation {
 
 impl GroupLocation {
     pub(super) fn of(hash: u64) -> GroupLocation {
-        // Use the middle bits: the stripe's hash table takes its bucket from the low bits, and its tag from
-        // the top seven.
+        // Use the middle bits of the hash, because the stripe's hash table uses the others: `hashbrown`
+        // selects a bucket by the low bits, and stores the top seven bits as a tag.
         let bits = (hash >> 40) as usize;
         let stripe = bits % STRIPES;
         GroupLocation { stripe, group: stripe * GROUPS_PER_STRIPE + (bits / STRIPES) % GROUPS_PER_STRIPE }

@@ -3,8 +3,8 @@
 //! This is a blocked Bloom filter (Putze, Sanders, Singler, "Cache-, Hash- and Space-Efficient Bloom
 //! Filters", 2007) whose blocks are single machine words: a lookup is one load, and an insertion is one
 //! atomic instruction. The price is accuracy: the false positive rate is about 3% at 13 bits per key, and
-//! about 13% at 6 bits. A false positive is read from the engine, as every key would be without a filter.
-//! Keys are never removed.
+//! about 13% at 6 bits. A false positive only costs a read from the engine, which would also be needed
+//! without a filter. Keys are never removed.
 //!
 //! The filter is usable once it contains every key of the engine: immediately if the engine was empty,
 //! otherwise after [`crate::Store::recount_step`] has scanned all keys.
@@ -68,7 +68,8 @@ impl KeyFilter {
     }
 
     fn locate(&self, hash: u64) -> (Option<&AtomicU64>, u64) {
-        // Remix, so that all bits of the hash contribute; the cache selects stripes from only some of them.
+        // Mix the hash again, so that all its bits contribute to both the index and the mask. The cache
+        // already uses some of the original bits to select a stripe.
         let mixed =
             hash.wrapping_mul(0xd6e8_feb8_6659_fd93).rotate_left(32).wrapping_mul(0xd6e8_feb8_6659_fd93);
         let mask = (0..BITS).fold(0, |mask, bit| mask | 1 << (mixed >> (6 * bit) & 63));

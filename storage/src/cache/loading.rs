@@ -1,9 +1,12 @@
-//! Loads a large collection into the cache, which takes seconds, while its key is being written.
+//! Loads a large collection into the row cache. This takes seconds, and the key may be written in the
+//! meantime.
 //!
-//! A normal fill is rejected if the group was written during the read, so a continuously written key would
-//! never be cached. The loader therefore registers the key before reading. Rows that finish from then on are
-//! buffered and merged into the result. As with any fill, the entry is created when no row of the group is in
-//! flight: either by the loader, or by the thread that finishes the last in-flight row.
+//! After an ordinary miss, [`RowCache::fill`] does not cache the record if any key of the same *group* (see
+//! the [parent module](super)) was written during the read. So a large collection that is written
+//! continuously would never be cached. The loader therefore registers the key before reading. The key's rows
+//! whose commits finish from then on are buffered, and merged into the record that was read. As after an
+//! ordinary miss, the entry is created only at a moment when no row of the group is *in flight* (being
+//! committed). It is created either by the loader, or by the thread that finishes the last in-flight row.
 
 use std::sync::atomic::Ordering;
 
@@ -23,7 +26,7 @@ struct PendingLoad {
     hash: u64,
     /// Database number and key, encoded as in an entry.
     key: Vec<u8>,
-    /// The rows that finished since the load began.
+    /// The rows whose commits have finished since the load began.
     buffered: Record,
     /// The record read from the engine, once the read is complete.
     read: Option<Record>,
@@ -42,7 +45,8 @@ impl CurrentLoad {
 
 #[expect(clippy::indexing_slicing, reason = "see `RowCache`")]
 impl RowCache {
-    /// Registers `key` before it is read for [`RowCache::end_loading`]. No other load may be in progress.
+    /// Begins loading `key`. The caller then reads the key from the engine, and passes the record to
+    /// [`RowCache::end_loading`]. No other load may be in progress.
     pub(crate) fn begin_loading(&self, key: KeyRef<'_>) {
         let hash = key.hash64();
         let _stripe = self.stripes[GroupLocation::of(hash).stripe].lock();
@@ -94,8 +98,8 @@ impl RowCache {
         }
     }
 
-    /// Cancels the load of the key with `hash`, if any: the read was abandoned, or rows that it read were
-    /// deleted.
+    /// Cancels the load of the key with `hash`, if there is one. Called when the read was abandoned, or when
+    /// rows that the load may have read were deleted.
     pub(crate) fn cancel_loading(&self, hash: u64) {
         if self.is_loading.load(Ordering::Relaxed)
             && self.loading.0.lock().take_if(|load| load.hash == hash).is_some()

@@ -1,6 +1,6 @@
 //! Model-based tests that interleave writes, repairs, reads and evictions.
-
-//! A cache lookup must return the newest record or miss.
+//!
+//! A cache lookup must either return the newest record or report a miss.
 
 use std::collections::HashMap;
 
@@ -15,6 +15,7 @@ use crate::version::{Hlc, UnixMillis};
 #[derive(Default)]
 struct Model {
     written: HashMap<usize, Record>,
+    /// The written rows for which `RowCache::finish` has been called.
     finished: HashMap<usize, Record>,
     /// Deleted rows that readers may still see until their deletion ends.
     being_deleted: HashMap<usize, Record>,
@@ -33,6 +34,8 @@ enum Operation {
     Read {
         key: usize,
         ticket: MissTicket,
+        /// The rows that the read must return: those that had finished when it began, and those that had been
+        /// returned to a client by then.
         lower_bounds: [Record; 2],
         record: Option<Record>,
         deletions: u64,
@@ -48,7 +51,8 @@ enum Operation {
     },
 }
 
-/// The rows of `record` that `covering` does not cover.
+/// The rows of `record` that `covering` does not cover. A record *covers* a row if it contains that row or
+/// one that supersedes it.
 fn uncovered_rows(record: &Record, covering: &Record) -> Record {
     let mut remaining = RecordBuilder::default();
     record.rows(KeyRef::new(0, b"")).filter(|row| !covering.covers(row)).for_each(|row| remaining.add(&row));
@@ -78,12 +82,13 @@ fn row(key: usize, cell: Cell, hlc: u64, base: u64) -> Row<'static> {
     Row { key: KeyRef::new(0, KEYS[key]), cell, version, expiry: Some(UnixMillis(9)), body }
 }
 
-/// All keys share one group, to maximize interference.
+/// The hash of the key with the index `key`. All these hashes map to the same group of the cache, so that the
+/// operations interfere with each other as much as possible.
 fn hash(key: usize) -> u64 {
     77 + key as u64
 }
 
-/// Whether `record` has, for every relevant cell, a row at least as new as that of `other`.
+/// Whether `record` contains or supersedes every row of `other`.
 fn covers(record: &Record, other: &Record) -> bool {
     other.rows(KeyRef::new(0, b"")).all(|row| record.covers(&row))
 }
@@ -152,7 +157,7 @@ impl World {
         }
     }
 
-    /// Readers are no longer required to see the rows that `record` covers.
+    /// Called for a deletion: stops requiring readers of `deleted_key` to see the rows that `record` covers.
     fn relax_lower_bounds(&mut self, deleted_key: usize, record: &Record) {
         for records in [&mut self.model.finished, &mut self.returned] {
             let relaxed = uncovered_rows(records.entry(deleted_key).or_default(), record);
@@ -259,12 +264,13 @@ fn any_row() -> impl Strategy<Value = (usize, Row<'static>)> {
         |(key, actor, hlc, base)| {
             let cell = match actor {
                 None => Cell::Register,
-                // The low bits distinguish the cells; two actors have siblings.
+                // The value 3 selects a sibling cell, which belongs to actor 1 or 2. The next statement
+                // encodes that choice in the lowest bit of `hlc`.
                 Some(3) => Cell::Siblings { actor: 1 + base % 2 },
                 Some(actor) => Cell::Counter { actor },
             };
             let hlc = if actor == Some(3) { hlc * 2 + base % 2 } else { hlc * 2 };
-            // A version identifies one row, so the low bits encode the key and the cell.
+            // A version identifies one row, so the low bits of the timestamp encode the key and the cell.
             let unique = hlc * 16 + key as u64 * 4 + actor.unwrap_or(0);
             // The base version of an actor's counter only increases.
             (key, row(key, cell, unique, base.min(hlc) * 16 + key as u64 * 4))
@@ -280,7 +286,8 @@ enum Action {
     Evict(u64),
     Delete(usize),
     Sweep(usize),
-    /// The filter always contains all keys, so it can be declared complete or incomplete at any time.
+    /// In this test the Bloom filter always contains all keys, so it can be declared complete or incomplete
+    /// at any time.
     SetFilterComplete(bool),
 }
 
@@ -303,7 +310,7 @@ proptest! {
     /// by step.
     #[test]
     fn readers_never_see_stale_rows(is_filter_complete in any::<bool>(), actions in prop::collection::vec(any_action(), 1..60)) {
-        // The stripe fits about two entries.
+        // Each stripe of the cache has a budget of only 1,500 bytes.
         let mut world = World::new(STRIPES * 1_500);
         world.cache.set_filter_complete(is_filter_complete);
         for action in actions {
@@ -315,7 +322,7 @@ proptest! {
                 Action::Sweep(key) => world.start_sweep(key),
                 Action::SetFilterComplete(is_complete) => world.cache.set_filter_complete(is_complete),
                 Action::Evict(seed) => {
-                    // Other keys of the stripe cause evictions.
+                    // Cache an unrelated key in the same stripe, which may evict other entries.
                     let key = seed.to_be_bytes();
                     let key = KeyRef::new(1, &key);
                     let hash = hash(0).wrapping_add((seed | 1) << 48);
@@ -345,7 +352,7 @@ fn only_a_write_above_the_high_water_mark_creates_an_entry() {
     world.start_write(vec![(3, row(3, Cell::Counter { actor: 1 }, 9, 0))]);
     world.step(0);
     world.step(0);
-    assert!(!is_cached(&world, 3), "a counter's other cells are unknown");
+    assert!(!is_cached(&world, 3), "a counter row creates no entry, because the key may have other cells");
 }
 
 #[test]
@@ -367,7 +374,8 @@ fn the_first_row_of_a_key_is_cached_unless_another_write_overlaps_it() {
         world.step(0);
     }
     assert!(!is_cached(&world, 1) && !is_cached(&world, 2));
-    // The second row of a key whose first row created no entry.
+    // The first row of key 1 created no entry. Its second row is not the key's whole record, so it must not
+    // create one either.
     world.start_write(vec![(1, counter(1, 10))]);
     world.step(0);
     world.step(0);

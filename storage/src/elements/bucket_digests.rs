@@ -1,8 +1,9 @@
 //! Bucket digests: two replicas compare them to reconcile a large collection without transferring all of it.
 //!
 //! Element IDs hash into *buckets*. Each replica sums the hashes of its elements per bucket, and only the
-//! buckets that differ are sent. The bucket count is chosen so that all digests together are about as long as
-//! the rows of one bucket. One difference among *n* elements then costs about 60 √*n* bytes.
+//! elements of the buckets whose sums differ are sent. The bucket count is chosen so that all digests
+//! together are about as long as the rows of one bucket. Repairing one differing element in a collection of
+//! *n* elements then transfers about 60 √*n* bytes.
 
 use super::{ElementId, hash_element, hash_id};
 use crate::version::Version;
@@ -12,7 +13,8 @@ pub const DIGEST_BUCKETS_MAX: usize = 1 << 14;
 /// Approximate size of a row, as a multiple of the size of a digest.
 const DIGESTS_PER_ROW: usize = 8;
 
-/// One digest per bucket. The count is a power of two, so that more buckets can be folded into fewer.
+/// One digest per bucket. The count is a power of two, so that two replicas with different counts can still
+/// compare their digests: the longer list is reduced to the length of the shorter one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BucketDigests(pub Vec<u64>);
 
@@ -36,6 +38,7 @@ impl BucketDigests {
 }
 
 impl BucketDiff {
+    /// Whether `id` belongs to one of the differing buckets.
     pub(crate) fn covers(&self, id: ElementId) -> bool {
         let bucket = bucket_of(id, self.buckets.into());
         self.differing.binary_search_by_key(&bucket, |&differing| differing.into()).is_ok()
@@ -46,8 +49,9 @@ impl BucketDiff {
 pub(crate) struct BucketDigestsBuilder {
     digests: Vec<u64>,
     rows: usize,
-    /// The newest tombstone. As in the key's digest, older tombstones are ignored. If no element is live,
-    /// only this one is compared.
+    /// The newest tombstone, which is the only one that the digests include. It lets replicas detect a
+    /// difference even if no element is live. Like the key's digest, the bucket digests ignore older
+    /// tombstones.
     newest_tombstone: Option<(Version, ElementId)>,
 }
 
@@ -81,7 +85,7 @@ impl BucketDigestsBuilder {
     }
 }
 
-/// Folds `digests` into fewer buckets.
+/// Reduces `digests` to `buckets` digests, by summing those whose indexes are equal modulo `buckets`.
 fn folded(digests: &[u64], buckets: usize) -> impl Iterator<Item = u64> {
     (0..buckets)
         .map(move |first| digests.iter().skip(first).step_by(buckets).copied().fold(0, u64::wrapping_add))

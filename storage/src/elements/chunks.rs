@@ -2,9 +2,11 @@
 //!
 //! The bytes are stored in *chunks*, one element each, so that an update writes only the chunks that it
 //! touches. The first update of a long string copies all of it into chunks and writes a
-//! [marker](ElementId::REWRITTEN), after which the register's value is ignored. Chunks that are merely copied
-//! get the version just above the register's, so if each side of a network partition makes a first update,
-//! both updates survive. (If another string was written in the meantime, newer chunks overlay it.)
+//! [marker](ElementId::REWRITTEN), after which the register's value is ignored. The chunks that this update
+//! copies without changing them get a version just above the register's, which is lower than the version of
+//! any real change. So if each side of a network partition makes a first update, the copies from one side do
+//! not overwrite the changes from the other. (If a `SET` has replaced the string in the meantime, the chunks
+//! that are newer than the `SET` are applied on top of the new string.)
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -13,15 +15,16 @@ use super::{ElementId, ElementKind, Elements};
 use crate::hyperloglog::HyperLogLog;
 use crate::version::Version;
 
-/// The chunk size. Changing one byte rewrites a whole chunk, and appending one rewrites half a chunk on
-/// average. Much smaller chunks would be dominated by the engine's per-entry overhead.
+/// The chunk size. Changing one byte rewrites a whole chunk, and appending one byte rewrites half a chunk on
+/// average. With much smaller chunks, the storage engine's overhead per entry would dominate the cost.
 pub const CHUNK_BYTES: usize = 4 << 10;
 /// Maximum number of chunks in a string: 4 GiB, more than any message can carry.
 const CHUNKS_MAX: u128 = 1 << 20;
 
 impl ElementId {
-    /// Marks the register's value as obsolete: either all of it was copied into chunks, or it expired along
-    /// with the counters based on it.
+    /// The ID of a marker element, which says that the register's value must be ignored. Either the whole
+    /// value was copied into chunks, or it expired, along with the counter cells based on it, and the key was
+    /// then created again.
     pub const REWRITTEN: ElementId = ElementId { kind: ElementKind::Chunk, raw: u128::MAX };
 
     /// Whether the element belongs to a string (a chunk or a HyperLogLog sketch) instead of a collection.
@@ -29,8 +32,8 @@ impl ElementId {
         matches!(self.kind, ElementKind::Chunk | ElementKind::Sketch)
     }
 
-    /// Whether this is a chunk beyond the maximum string length. Such a chunk is rejected, because a reader
-    /// would allocate all the bytes that precede it.
+    /// Whether this is a chunk beyond the maximum string length. Such a chunk is rejected, because reading
+    /// the string would allocate memory for all the bytes before the chunk.
     pub(super) fn exceeds_string_limit(self) -> bool {
         self.kind == ElementKind::Chunk && self.raw >= CHUNKS_MAX && self != ElementId::REWRITTEN
     }
@@ -42,12 +45,12 @@ impl ElementId {
 }
 
 impl Elements {
-    /// Whether the register's value is obsolete.
+    /// Whether the register's value must be ignored: see [`ElementId::REWRITTEN`].
     pub(crate) fn is_rewritten(&self) -> bool {
         self.rewritten_at().is_some()
     }
 
-    /// The version at which the register's value became obsolete.
+    /// The version of the [`ElementId::REWRITTEN`] marker, if there is one.
     pub(crate) fn rewritten_at(&self) -> Option<Version> {
         self.get(ElementId::REWRITTEN).map(|marker| marker.version)
     }

@@ -4,11 +4,12 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 /// Maximum length of inline content: enough for a hash field with a short value, or a member with its score.
-/// Together with the length and the enum tag, it fills a multiple of 8 bytes.
+/// With one byte each for the length and the enum tag, a [`Content`] then takes 40 bytes, which needs no
+/// padding.
 const SHORT_MAX: usize = 38;
 
-/// Bytes that are cheap to clone. Short content is stored inline, so cloning many elements touches no other
-/// memory.
+/// Bytes that are cheap to clone. Short content is stored inline, so cloning it needs no access to a separate
+/// heap allocation.
 #[derive(Clone, Debug)]
 pub(super) enum Content {
     Short { len: u8, bytes: [u8; SHORT_MAX] },

@@ -64,7 +64,7 @@ impl Item for Element {
     }
 }
 
-/// A tombstone.
+/// A tombstone is stored as the ID of the deleted element and the version of the deletion.
 impl Item for (ElementId, Version) {
     type Key = ElementId;
 
@@ -79,13 +79,14 @@ pub(super) fn split_content(content: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(usize::try_from(name_bytes).ok()?)
 }
 
-/// The order-preserving integer encoding in which scores are stored.
+/// Encodes `score` as an integer that sorts in the same order. Scores are stored in this form.
 pub fn score_key(score: f64) -> u64 {
     // Redis does not distinguish -0 from 0.
     let bits = (score + 0.0).to_bits();
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
 }
 
+/// The inverse of [`score_key`].
 pub(super) fn score_of(key: u64) -> f64 {
     f64::from_bits(if key >> 63 == 1 { key & !(1 << 63) } else { !key })
 }
@@ -104,7 +105,7 @@ impl Item for ScoredMember {
 
 impl Key for ScoredMember {
     fn interpolation_key(&self) -> u64 {
-        // The score is at the end, so the name need not be parsed.
+        // The score is the last eight bytes of the content, so the name need not be parsed.
         self.0.content.last_chunk().map_or(0, |score| u64::from_be_bytes(*score))
     }
 }

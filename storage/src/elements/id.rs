@@ -1,7 +1,8 @@
 //! Element IDs, which identify an element within its key, and the kinds of collections.
 
-/// The kind of collection that an element belongs to. A key has elements of several kinds only if two sides
-/// of a partition created different types. The first kind in this order then determines its type.
+/// The kind of collection that an element belongs to. A key has elements of several Redis types only if the
+/// two sides of a network partition created it with different types. The kind that is declared first here
+/// then determines the key's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum ElementKind {
@@ -11,12 +12,13 @@ pub enum ElementKind {
     Set = 2,
     SortedSet = 3,
     List = 4,
-    /// A chunk of a long string. Not a collection.
+    /// A piece of a long string that is modified in place. It is stored as an element, although the key is
+    /// not a collection.
     Chunk = 5,
-    /// One process's contribution to a [HyperLogLog](crate::hyperloglog), which clients see as a string.
+    /// One actor's contribution to a [HyperLogLog](crate::hyperloglog), which clients see as a string.
     Sketch = 6,
-    /// Stream metadata: the last ID, consumer groups, consumers and pending entries. An empty stream still
-    /// has its last ID.
+    /// Stream metadata: the last ID, consumer groups, consumers and pending entries. Even a stream without
+    /// entries has an element of this kind, which holds its last ID.
     Stream = 7,
     /// An entry of a stream.
     StreamEntry = 8,
@@ -40,8 +42,9 @@ impl ElementKind {
     pub const TYPES: [ElementKind; 5] =
         [ElementKind::Hash, ElementKind::Set, ElementKind::SortedSet, ElementKind::List, ElementKind::Stream];
 
-    /// This kind's bit in a one-byte mask. `StreamEntry` shares the bit of `Stream`, because a projection
-    /// that omits one omits the other.
+    /// This kind's bit in a one-byte mask. `StreamEntry` shares the bit of `Stream`. They need no separate
+    /// bits, because a [projection](super::Elements::projection) (a partial copy of a key's elements) that
+    /// omits one of these kinds also omits the other.
     pub(crate) fn bit(self) -> u8 {
         1 << (self as u8).min(ElementKind::Stream as u8)
     }
@@ -52,9 +55,10 @@ impl ElementKind {
     }
 }
 
-/// An element ID: the hash of the name in hashes, sets and sorted sets, the position and the pushing actor in
-/// lists, and the entry ID in streams.
-// Packed, because alignment would add 16 bytes to each element.
+/// Identifies an element within its key. In a hash, set or sorted set, `raw` is the hash of the element's
+/// name. In a list, it is the element's position followed by the actor that pushed it. In a stream, it is the
+/// entry ID.
+// Packed, because the 16-byte alignment of `u128` would add 16 bytes of padding to each element.
 #[repr(Rust, packed(8))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ElementId {
@@ -95,7 +99,8 @@ impl ElementId {
         bytes.as_chunks().0.iter().filter_map(id)
     }
 
-    /// The upper 64 bits of the ID, which order a list, and the lower 64 bits.
+    /// The upper and lower 64 bits of `raw`. For a list element, these are its position and the actor that
+    /// pushed it.
     pub fn halves(self) -> (u64, u64) {
         let halves = self.raw.to_be_bytes();
         let half =

@@ -9,18 +9,20 @@ use super::{ElementId, ElementKind, Elements, StreamTrim};
 use crate::varint;
 use crate::version::{Hlc, UnixMillis, Version};
 
-/// Not an element: a directive that sets the version of the entries that follow it.
+/// A reserved ID that belongs to no element. A patch entry with this ID sets the version of the entries that
+/// follow it.
 const VERSION_DIRECTIVE: ElementId = ElementId { kind: ElementKind::Metadata, raw: u128::MAX };
 
-/// A list of element rows. Most have the version of the row that carries the patch. Encoding:
+/// A list of entries, each of which writes or deletes one element. An entry has the version of the row that
+/// carries the patch, unless it follows a [`VERSION_DIRECTIVE`]. Each entry is encoded as follows:
 ///
 /// ```text
-/// { kind u8 | ID u128 BE | length of content + 1 varint (0 for a deletion) | content }
+/// kind u8 | ID u128 BE | varint: (length of content + 1), or 0 for a deletion | content
 /// ```
-/// An element's content is the length of the name (varint), the name, and the value. For an expiry, it is the
-/// Unix time in milliseconds. For a trim watermark, it is the watermark's position (u64 BE; for streams, see
-/// [`StreamTrim::content`]). At [`VERSION_DIRECTIVE`], it is the version of all following entries (hlc u64
-/// BE, node u64 BE).
+/// An element's content is the length of the name (varint), the name, and the value. The content of an expiry
+/// is the Unix time in milliseconds. The content of a trim watermark is its position (u64 BE; for streams,
+/// see [`StreamTrim::content`]). The content of a [`VERSION_DIRECTIVE`] is the version of all following
+/// entries (hlc u64 BE, node u64 BE).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Patch(Vec<u8>);
 
@@ -34,7 +36,8 @@ pub struct PatchedElement<'a> {
 }
 
 impl Patch {
-    /// A patch with all rows of `elements`. The row that carries it must have their newest version.
+    /// A patch with all rows of `elements`. The row that carries the patch must have the version
+    /// `elements.newest()`.
     pub(crate) fn from_elements(elements: &Elements) -> Patch {
         let (mut patch, mut current_version) =
             (Patch(Vec::with_capacity(elements.bytes())), elements.newest());
@@ -79,7 +82,8 @@ impl Patch {
         self.0.extend(at.into_iter().flat_map(|at| at.0.to_be_bytes()));
     }
 
-    /// Raises a list's trim watermark, deleting the elements pushed up to `up_to`. See
+    /// Advances the list's trim watermark `watermark_id` to the position `up_to`. This deletes the elements
+    /// that the watermark's actor pushed between the middle of the list and that position. See
     /// [`Elements::list_watermark_after_pop`](super::Elements::list_watermark_after_pop).
     pub fn trim_list(&mut self, watermark_id: ElementId, up_to: u64) {
         self.put_id(watermark_id);
@@ -95,8 +99,8 @@ impl Patch {
         self.0.extend_from_slice(&content);
     }
 
-    /// Assigns `version` to all entries that are added after this call. It must be older than the version of
-    /// the row that carries the patch.
+    /// Assigns `version` to all entries that are added after this call. `version` must be older than the
+    /// version of the row that carries the patch.
     pub fn set_version(&mut self, version: Version) {
         self.put_id(VERSION_DIRECTIVE);
         varint::put(&mut self.0, 17);
@@ -140,8 +144,9 @@ impl Patch {
     }
 }
 
-/// Parses the content of `id`, which is prefixed by its length + 1, or by 0 for a tombstone. Returns the
-/// content and the remaining bytes, or `None` if the content is malformed.
+/// Parses the content of the element `id` from the front of `bytes`. It is preceded by a varint, which is the
+/// content's length plus 1, or 0 for a tombstone. Returns the content and the remaining bytes, or `None` if
+/// the content is malformed.
 pub(crate) fn take_content(id: ElementId, bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     let (length, after) = varint::take(bytes)?;
     let length = usize::try_from(length).ok()?;

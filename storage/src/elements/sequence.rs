@@ -7,10 +7,11 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-/// Maximum number of items in a leaf or children in a branch. With the extra one that triggers a split, it is
-/// a power of two.
+/// Maximum number of items in a leaf or children in a branch. A node holds one more just before it is split,
+/// so its `Vec` needs a capacity of 64, which is a power of two.
 const NODE_MAX: usize = 63;
-/// Low bits dropped before interpolating, so that multiplying by a node's length cannot overflow.
+/// The number of low bits that a search drops from an interpolation key, so that multiplying the key by a
+/// node's length cannot overflow.
 const DROPPED_BITS: u32 = 8;
 /// Adjacent nodes are merged if they have at most this many entries together.
 const MERGED_MAX: usize = NODE_MAX / 2;
@@ -24,15 +25,16 @@ pub(crate) trait Item: Clone {
 }
 
 pub(crate) trait Key: Ord + Clone + Debug {
-    /// An order-preserving projection to an integer. The more uniformly it is distributed, the fewer probes a
+    /// Maps the key to an integer, such that a greater key never gets a smaller integer. A search uses it to
+    /// guess the key's index in a node. The more uniformly the integers are distributed, the fewer probes a
     /// search needs.
     fn interpolation_key(&self) -> u64;
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Sequence<T: Item> {
-    /// `None` until the first insertion, to avoid allocating: every record under construction has several
-    /// sequences.
+    /// `None` until the first insertion, so that an empty sequence needs no allocation. This matters because
+    /// several sequences are created whenever a record is built.
     root: Option<Arc<Node<T>>>,
 }
 
@@ -51,9 +53,9 @@ struct Child<T: Item> {
     node: Arc<Node<T>>,
 }
 
-/// The descent to a key. Within each node, an interpolation search (Peterson, 1957) picks the first probe,
-/// and an exponential search continues from there. Memory accesses dominate the cost, and most of a node is
-/// never read.
+/// The state of a search for a key, on its way from the root to a leaf. Within each node, an interpolation
+/// search (Peterson, 1957) picks the first probe, and an exponential search continues from there. Memory
+/// accesses dominate the cost of a search, and this method reads only a small part of each node.
 struct Search<'k, T: Item> {
     key: &'k T::Key,
     interpolation_key: u64,
@@ -67,12 +69,12 @@ impl<'k, T: Item> Search<'k, T> {
         Search { key, interpolation_key: key.interpolation_key(), from: 0, to: u64::MAX }
     }
 
-    /// The partition point: the first index below `len` for which `is_before` is false. It must hold for a
-    /// prefix only.
+    /// The partition point: the first index below `len` for which `is_before` is false. `is_before` must be
+    /// true for all indexes before that one, and false for all later ones.
     fn partition_point(&self, len: usize, is_before: impl Fn(usize) -> bool) -> usize {
         let (before, range) =
             (self.interpolation_key.saturating_sub(self.from), self.to.saturating_sub(self.from));
-        // `len` fits in the dropped bits, so the product cannot overflow.
+        // `len` is less than 2^`DROPPED_BITS`, so the product cannot overflow.
         let guess = (before >> DROPPED_BITS) * len as u64 / ((range >> DROPPED_BITS) + 1);
         let (mut low, mut high, mut step) = (0, len, 1);
         let mut at = usize::try_from(guess).unwrap_or(len).min(len.saturating_sub(1));
@@ -141,7 +143,8 @@ impl<T: Item> Sequence<T> {
         self.partition_point(|other| other < key)
     }
 
-    /// Number of leading items whose key satisfies `is_before`, which must hold for a prefix only.
+    /// Number of leading items whose key satisfies `is_before`, which must be true for all keys up to some
+    /// point and false for all later keys.
     pub(crate) fn partition_point(&self, is_before: impl Fn(&T::Key) -> bool) -> usize {
         let (Some(mut node), mut skipped) = (self.root.as_deref(), 0) else { return 0 };
         loop {
@@ -245,7 +248,7 @@ impl<T: Item> FromIterator<T> for Sequence<T> {
 }
 
 impl<T: Item> Child<T> {
-    /// `None` if `node` is empty.
+    /// Creates the entry by which a branch refers to `node`. Returns `None` if `node` is empty.
     fn of(node: Arc<Node<T>>) -> Option<Child<T>> {
         Some(Child { len: node.len(), first: node.first()?.clone(), node })
     }
@@ -267,7 +270,8 @@ impl<T: Item> Node<T> {
         }
     }
 
-    /// Returns the replaced item, and the right half of the node if it was split.
+    /// Inserts `item` into this subtree. Returns the item that it replaced, and the right half of the node if
+    /// it was split.
     fn put(&mut self, item: T, mut search: Search<'_, T>) -> (Option<T>, Option<Child<T>>) {
         let right = match self {
             Node::Leaf(items) => {
@@ -276,7 +280,8 @@ impl<T: Item> Node<T> {
                     return (Some(std::mem::replace(previous, item)), None);
                 }
                 if items.len() >= MERGED_MAX {
-                    // Otherwise the capacity would double beyond the maximum node size.
+                    // Reserve exactly the maximum size of a node. If the `Vec` grew by doubling, its capacity
+                    // could exceed that size.
                     items.reserve_exact(NODE_MAX + 1 - items.len());
                 }
                 items.insert(at, item);
@@ -323,8 +328,9 @@ impl<T: Item> Node<T> {
     }
 }
 
-/// The split index for an overfull node of length `len` after an insertion at `at`. Inserting at either end
-/// leaves full nodes.
+/// The split index for an overfull node of length `len` after an insertion at `at`. If the insertion was at
+/// either end, only the new entry is split off, so that a series of appends or prepends leaves full nodes
+/// rather than half-empty ones.
 fn split_at(at: usize, len: usize) -> usize {
     match at {
         0 => 1,
@@ -396,7 +402,7 @@ mod tests {
     }
 
     impl Key for usize {
-        /// Deliberately skewed.
+        /// Deliberately not uniform, so that the search's first guess is often wrong.
         fn interpolation_key(&self) -> u64 {
             (*self as u64).pow(3)
         }

@@ -1,15 +1,17 @@
 //! Trim watermarks for streams, which periodically replace the tombstones of deleted elements.
 //!
-//! Each primary adds elements only at IDs that contain its [rank](ElementId::primary_rank), which is its
-//! position in the key's preference list. It therefore knows all elements of that rank, and can write a
-//! [trim watermark](super::watermarks): a row that deletes all of them up to some ID, except for a list of
-//! retained ones. The watermark advances only over ranges with several tombstones per retained element. So a
-//! stream's size stays proportional to its live elements, even if an old one is never deleted.
+//! During a network partition, a stream may have several primaries. Each primary adds elements only at IDs
+//! that contain its [rank](ElementId::primary_rank), which is its position in the key's preference list. It
+//! therefore knows all elements of that rank, and can write a [trim watermark](super::watermarks): a row that
+//! deletes all elements of that rank up to some ID, except for a list of *retained* elements, which are still
+//! live. The watermark advances only over ranges with several tombstones per retained element. So a stream's
+//! size stays proportional to the number of its live elements, even if an old element is never deleted.
 //!
-//! The exception is an entry whose ID the client chose: a primary of any rank may have added it, possibly on
-//! the other side of a network partition. The watermark of entries therefore carries a version vector
-//! ([`ObservedWrites`]). It removes the entries and tombstones of other primaries only if its author had seen
-//! them.
+//! There is one kind of element that a primary may not know although the ID contains its rank: an entry whose
+//! ID the client chose. A primary of any rank may have added such an entry, possibly on the other side of a
+//! network partition. A watermark for stream entries therefore carries a version vector ([`ObservedWrites`]).
+//! The watermark removes the entries and tombstones of other primaries only if the primary that wrote it (its
+//! *author*) had seen them.
 
 use std::collections::BTreeMap;
 
@@ -30,8 +32,9 @@ const TOMBSTONES_MIN: u64 = 64;
 /// Minimum number of tombstones that a trim must remove for each live element that it retains.
 const TOMBSTONES_PER_RETAINED: usize = 4;
 
-/// The upper 64 bits of the element IDs of the watermark rows: for stream entries, and for stream metadata.
+/// The upper 64 bits of the element ID of a watermark that trims stream entries.
 const ENTRY_WATERMARK_TAG: u128 = 3;
+/// The upper 64 bits of the element ID of a watermark that trims stream metadata, such as pending entries.
 const METADATA_WATERMARK_TAG: u128 = 4;
 
 /// A new trim watermark for a stream, which makes the tombstones below it unnecessary.
@@ -41,23 +44,25 @@ pub struct StreamTrim {
     pub watermark_id: ElementId,
     /// The highest raw element ID that the watermark covers.
     pub up_to: u128,
-    /// Number of remaining tombstones, plus the live elements below the watermark. The next trim is
-    /// considered only once there are twice as many tombstones, which amortizes its cost.
+    /// The number of tombstones that remain after this trim, plus the number of live elements below the
+    /// watermark. The next trim has to examine all of these again. To amortize that cost, it is considered
+    /// only once the number of tombstones has reached twice this value.
     pub remaining: u64,
     /// The IDs of the live elements below the watermark, ascending. The trim does not delete them.
     pub retained: Vec<ElementId>,
-    /// The writes of other primaries that it covers.
+    /// The writes of other primaries that the watermark's author had seen, and that the watermark may
+    /// therefore remove.
     pub observed: ObservedWrites,
 }
 
 /// A version vector: the newest write of each primary rank and of each node that the author of a watermark
 /// had seen.
 ///
-/// An entry records the rank that added it. A tombstone has only its version, which identifies the node that
-/// wrote it.
+/// Both ranks and nodes are needed. A stream entry records the rank of the primary that added it, but a
+/// tombstone has only its version, which identifies the node that wrote it.
 pub type ObservedWrites = BTreeMap<WriteOrigin, Hlc>;
 
-/// The key of an entry of [`ObservedWrites`].
+/// The writer of a row, identified either by its primary rank or by its node ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteOrigin {
     Rank(u8),
@@ -87,8 +92,9 @@ impl StreamTrim {
         id.stream_watermark_id() == Some(self.watermark_id) && id.raw <= self.up_to
     }
 
-    /// The content of the watermark's row, all big-endian: `up_to` u128, `remaining` u64, the length of
-    /// `observed` u16, its entries (tag u8, rank or node u64, timestamp u64), and each ID in `retained` u128.
+    /// The content of the watermark's row. It consists of these big-endian fields: `up_to` (u128),
+    /// `remaining` (u64), the length of `observed` (u16), each item of `observed` (tag u8, rank or node u64,
+    /// timestamp u64), and each ID in `retained` (u128).
     pub(crate) fn content(&self) -> Vec<u8> {
         let count = u16::try_from(self.observed.len()).unwrap_or(u16::MAX);
         let mut content = self.up_to.to_be_bytes().to_vec();
@@ -157,8 +163,8 @@ impl TrimWatermark {
 }
 
 impl ElementId {
-    /// The rank of the primary that owns this stream element ID; `None` for a shared ID or another kind of
-    /// element.
+    /// The rank of the primary that owns this stream element ID. Returns `None` if the ID has the
+    /// [`SHARED_RANK`], or if it is not the ID of a stream element.
     pub fn primary_rank(self) -> Option<u8> {
         let rank = match self.kind {
             ElementKind::StreamEntry => self.halves().1 >> RANK_SHIFT,
@@ -237,9 +243,11 @@ impl Elements {
         })
     }
 
-    /// The version vector of this stream, which includes that of its `previous` watermark.
+    /// Computes the version vector for a new watermark: the writes that are evident from the stream's current
+    /// rows, and those that the `previous` watermark had observed.
     fn observed(&self, previous: Option<&TrimWatermark>) -> ObservedWrites {
-        // A stream's metadata begins with one element per rank, which every XADD of that rank rewrites.
+        // A stream's metadata begins with one element per rank, which is rewritten by every `XADD` that a
+        // primary of that rank executes.
         let rank_elements = self.iter(ElementKind::Stream, 0).map_while(|element| {
             Some((u8::try_from(element.id.raw).ok().filter(|rank| *rank <= SHARED_RANK)?, element.version))
         });
@@ -305,7 +313,8 @@ mod tests {
     }
 
     proptest! {
-        /// Some of the elements belong to a primary of another rank.
+        /// The primary of rank 0 trims the stream. The elements in `others` belong to a primary of another
+        /// rank, and those in `survivors` are never deleted.
         #[test]
         fn trimming_bounds_tombstones_and_preserves_live_elements(
             others in prop::collection::btree_set(0u64..400, 0..16),
@@ -347,7 +356,8 @@ mod tests {
             let kind = element_id(0).kind;
             let remaining: BTreeSet<ElementId> = elements.ids().collect();
             prop_assert_eq!(remaining, survivors.iter().map(|id| element_id(*id)).collect::<BTreeSet<ElementId>>());
-            // At least 384 elements were deleted.
+            // At least 384 elements were deleted, so without trimming there would be at least twice as many
+            // tombstones as this limit.
             prop_assert!(tombstones_max <= 192, "{tombstones_max} tombstones");
             let mut reversed = Elements::default();
             log.iter().rev().for_each(|(hlc, patch)| apply(&mut reversed, *hlc, patch.clone()));

@@ -1,4 +1,5 @@
-//! Element merges obey the CRDT laws, and a store matches a model, whether it reads from memory or from disk.
+//! Tests that merging elements obeys the CRDT laws, and that a store returns the same records as a simple
+//! model, whether it reads from memory or from disk.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,7 @@ fn steps() -> impl Strategy<Value = Vec<(u64, Step)>> {
         1 => Just(Step::Delete),
         1 => any::<Option<u64>>().prop_map(Step::Expire),
     ];
-    // Versions are unique.
+    // The map's keys are the timestamps, which makes all versions unique.
     prop::collection::btree_map(1u64..60, step, 0..14).prop_map(|steps| steps.into_iter().collect())
 }
 

@@ -4,8 +4,9 @@
 //! grow outward from [`LIST_MIDDLE`], to the left and to the right. Once all elements that an actor pushed on
 //! one side have been popped up to some position, the actor records that position in a single row, its *trim
 //! watermark*. A replica that receives the row drops those elements. Only that actor may write the watermark,
-//! because no other is guaranteed to know all elements that it pushed. A watermark never supersedes a row
-//! with a newer version, regardless of its position.
+//! because no other actor is guaranteed to know all of those elements. A position is *covered* by a
+//! watermark, or *below* it, if it lies between the middle of the list and the watermark's position. A
+//! watermark never supersedes a row with a newer version, regardless of its position.
 //!
 //! Streams also have trim watermarks: see [`StreamTrim`](super::StreamTrim).
 
@@ -25,8 +26,8 @@ pub const LIST_MIDDLE: u64 = 1 << 63;
 pub(super) struct TrimWatermark {
     pub(super) id: ElementId,
     pub(super) version: Version,
-    /// For a list, the outermost covered position, u64 BE. For a stream, see
-    /// [`StreamTrim::content`](super::StreamTrim).
+    /// For a list, this is the outermost position that the watermark covers, as a big-endian `u64`. For a
+    /// stream, see [`StreamTrim::content`](super::StreamTrim).
     pub(super) content: Content,
 }
 
@@ -53,8 +54,8 @@ impl TrimWatermark {
 }
 
 impl ElementId {
-    /// The ID of the watermark row for the actor that pushed the element `pushed`, on that side of the list.
-    /// `None` if it is not a list element.
+    /// The ID of the watermark row that can cover the element `pushed`. Each actor has one such row for each
+    /// side of the list. Returns `None` if `pushed` is not a list element.
     fn list_watermark_id(pushed: ElementId) -> Option<ElementId> {
         let (position, actor) = pushed.halves();
         let side_tag = 1 + u128::from(position >= LIST_MIDDLE);
@@ -130,7 +131,8 @@ impl Elements {
         trimmed.into_iter().for_each(|element_id| self.remove_tombstone(element_id));
     }
 
-    /// The state of one side of the list after applying `changed`, in which `None` is a deletion.
+    /// Describes the right or left side of the list, as it will be once the writes in `changed` are applied.
+    /// In `changed`, `None` stands for a deletion.
     pub fn list_side(&self, is_right: bool, changed: &BTreeMap<ElementId, Option<Element>>) -> ListSide {
         let middle =
             self.live.rank(&ElementId { kind: ElementKind::List, raw: u128::from(LIST_MIDDLE) << 64 });
@@ -162,8 +164,9 @@ impl Elements {
         }
     }
 
-    /// The watermark that deletes the element `popped` from `list_side`: the ID of its row, and the position
-    /// up to which it trims. Returns `None` if the watermark would pass a live element, in which case the
+    /// Computes a watermark that deletes the element `popped`. `list_side` describes the side of the list
+    /// that the element was on. Returns the ID of the watermark's row, and the position up to which it trims.
+    /// Returns `None` if the watermark would also cover the position of a live element, in which case the
     /// deletion needs a tombstone.
     pub fn list_watermark_after_pop(
         &self,

@@ -1,6 +1,6 @@
-//! Golden encodings and round trips of rows.
-
-//! Corrupt bytes must be rejected.
+//! Tests that rows are encoded as fixed, known bytes (*golden* encodings), and that decoding restores them.
+//!
+//! Decoding must reject truncated row keys, and must never panic on corrupt bytes.
 
 use proptest::prelude::*;
 
@@ -140,7 +140,7 @@ proptest! {
         if let Ok(decoded_key) = decode_row_key(&bytes) {
             let key = KeyRef::at(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);
             let row = Row { key, cell: decoded_key.cell, version: decoded_key.version, expiry: None, body: Body::Tombstone };
-            prop_assert_eq!(row_key_of(&row), bytes.clone(), "one row has one encoding");
+            prop_assert_eq!(row_key_of(&row), bytes.clone(), "a row key has only one valid encoding");
         }
         let _ = decode_row_value(&bytes);
         let _ = decode_expiry_key(&bytes);
@@ -155,5 +155,4 @@ proptest! {
         let [a, b] = [row(a), row(b)];
         prop_assert_eq!(row_key_of(&a).cmp(&row_key_of(&b)), b.version.cmp(&a.version));
     }
-
 }

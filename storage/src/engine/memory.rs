@@ -16,7 +16,7 @@ use crate::flush_version::FlushVersions;
 use crate::stats::EngineStats;
 use crate::superseded::SupersededFilter;
 
-/// The reported size of a disk whose free space is limited.
+/// The total size that the disk reports after [`MemoryDisk::set_free_bytes`] has limited its free space.
 const LIMITED_DISK_BYTES: u64 = 32 << 10;
 
 type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -53,6 +53,7 @@ struct Disk {
     cold: bool,
 }
 
+/// An item of the undo log: the value that `key` had before a write, or `None` if it did not exist.
 #[derive(Debug)]
 struct Replaced {
     family: Family,
@@ -126,8 +127,9 @@ impl MemoryDisk {
         state.1 -= 1;
     }
 
-    /// Discards the dirty marks of the Merkle tree segments, as if they had not been persisted. For tests
-    /// with planted bugs.
+    /// Discards the dirty marks, which record the parts of the Merkle trees that must be rehashed, as if they
+    /// had never been persisted. The simulation injects this bug on purpose, to verify that its checks detect
+    /// it.
     pub fn lose_dirty_marks(&self) {
         self.disk.write().entries_mut(Family::Dirty).clear();
     }
@@ -195,7 +197,7 @@ pub(crate) struct MemoryEngine {
 }
 
 impl MemoryEngine {
-    /// Opens `disk`. Compactions apply `flush_versions`.
+    /// Opens `disk`. Compactions drop the rows that `flush_versions` have deleted.
     pub(crate) fn new(disk: MemoryDisk, flush_versions: FlushVersions) -> MemoryEngine {
         MemoryEngine { disk, flush_versions }
     }
@@ -295,7 +297,8 @@ impl Engine for MemoryEngine {
     fn compact(&self) -> Result<(), StorageError> {
         let mut superseded = SupersededFilter::new(self.flush_versions.all());
         let mut disk = self.disk.disk.write();
-        // Compaction inputs have been flushed, so a crash cannot lose a row that superseded another.
+        // Treat all writes as synced, as RocksDB compacts only data that it has flushed to files. Otherwise a
+        // crash could undo a newer row after the compaction has dropped the older row that it superseded.
         disk.unsynced.clear();
         let [rows, ..] = &mut disk.families;
         rows.retain(|key, value| !superseded.should_drop(key, value));
@@ -305,7 +308,7 @@ impl Engine for MemoryEngine {
 
 struct MapCursor<'a> {
     entries: &'a Entries,
-    /// Counts visited entries, for the row family only.
+    /// Counts the visited entries; `None` unless the cursor is on [`Family::Rows`].
     rows_read: Option<&'a AtomicU64>,
     current: Option<(&'a Vec<u8>, &'a Vec<u8>)>,
 }

@@ -31,28 +31,30 @@ use crate::stats::{CorruptionStats, EngineStats};
 
 /// How many levels `stats` reports.
 const LEVELS: usize = 7;
-/// A batch of at least this size holds large values or thousands of rows, so checking the memtable size costs
-/// little in comparison.
+/// The total size of the memtables is checked before a batch of at least this size is written. Such a batch
+/// holds large values or thousands of rows, so the check costs little compared with the write.
 const LARGE_BATCH_BYTES: usize = 1 << 20;
-/// Limit on the total memtable size before a large batch, in multiples of the flush size. RocksDB limits only
-/// the number of memtables, and a batch that is larger than a memtable enlarges it.
+/// Before a large batch is written, the memtables are flushed if their total size exceeds this multiple of
+/// [`StoreOptions::memtable_bytes`]. RocksDB itself limits only the number of memtables. That does not bound
+/// their size, because a memtable grows to hold a batch of any size.
 const BUFFERED_FLUSHES_MAX: usize = 4;
 
-/// RocksDB's messages for a disk that is full, or was full earlier. (Any other earlier error was reported by
-/// the write that hit it.)
+/// RocksDB's error messages that are treated as a full disk. The second says only that an earlier write
+/// failed. If that write failed for a reason other than a full disk, it has already reported its own error.
 const NO_SPACE_MESSAGES: [&str; 2] = ["No space left on device", "Writer has previous error"];
 
 /// The engine on a RocksDB database.
 pub(crate) struct RocksEngine {
-    // Declared before the database, so that they are dropped first.
+    // The iterator pools are declared before the database, so that they are dropped first.
     memory_iterators: IteratorPool,
     disk_iterators: IteratorPool,
-    /// Write-locked while the database is reopened; `None` if reopening failed.
+    /// The open database; `None` if reopening it failed. Write-locked while it is being reopened.
     open: RwLock<Option<Arc<DB>>>,
     /// Set after a failed write or a failed read-write open. Writes are rejected until the database is
     /// reopened.
     is_read_only: AtomicBool,
-    /// Whether writes were stopped while some were not yet synced.
+    /// Whether the database became read-only while it may have had unsynced writes. `sync` then fails until
+    /// the database is reopened.
     has_unsynced_writes: AtomicBool,
     dir: PathBuf,
     tuning: tuning::Tuning,
@@ -68,7 +70,8 @@ pub(crate) struct RocksEngine {
 type DbGuard<'a> = MappedRwLockReadGuard<'a, Arc<DB>>;
 
 impl RocksEngine {
-    /// Opens or creates the database in `options.dir`. The compaction filter applies `flush_versions`.
+    /// Opens or creates the database in `options.dir`. Compactions drop the rows that `flush_versions` have
+    /// deleted.
     pub(crate) fn open(
         options: &StoreOptions,
         flush_versions: FlushVersions,
@@ -78,11 +81,12 @@ impl RocksEngine {
         swap::complete_pending(&dir)?;
         let tuning = tuning::Tuning::new(options, flush_versions);
         let (db, is_read_only) = match tuning.open(&dir, true) {
-            // The existing data can still be read.
+            // The disk is too full to open the database for writing, but its data can still be read.
             Err(full @ StorageError::Full { .. }) => (tuning.open_read_only(&dir).map_err(|_| full)?, true),
             opened => (opened?, false),
         };
-        // Safe now that no other process is using the directory.
+        // Remove the files of an interrupted salvage. The database is open, so no other process can be using
+        // them.
         swap::remove_scratch(&dir)?;
         Ok(RocksEngine::from_db(db, is_read_only, dir, tuning))
     }
@@ -125,8 +129,9 @@ impl RocksEngine {
         **open = None;
     }
 
-    /// Reopens the closed database, falling back to read-only. Compactions are disabled while corruption is
-    /// known, because a compaction that hits it stops all writes.
+    /// Reopens the closed database, read-only if it cannot be opened for writing. Compactions are disabled
+    /// while the database is known to be corrupt, because RocksDB stops all writes when a compaction reads a
+    /// corrupt block.
     fn reopen(&self, open: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) -> Result<(), StorageError> {
         let is_corrupt = self.corruption_stats.lock().needs_salvage;
         let opened = self.tuning.open(&self.dir, !is_corrupt);
@@ -151,8 +156,9 @@ impl RocksEngine {
         self.is_read_only.store(true, Ordering::Release);
     }
 
-    /// Converts `error` and records corruption. A full disk stops writes, because a log sync would fail, and
-    /// RocksDB cannot recover from a failed sync.
+    /// Converts `error` to a [`StorageError`], and updates the corruption statistics if it reports
+    /// corruption. If it reports a full disk, stops all writes, because a sync of the write-ahead log would
+    /// then fail, and RocksDB cannot recover from a failed sync.
     fn storage_error(&self, error: rocksdb::Error) -> StorageError {
         let error = storage_error(error);
         match error {
@@ -189,7 +195,8 @@ impl RocksEngine {
         written
     }
 
-    /// Flushes the memtables and waits, if they hold more than `flushes_max` times the flush size.
+    /// If the memtables hold more than `flushes_max` times [`StoreOptions::memtable_bytes`], flushes them and
+    /// waits for the flush to finish.
     fn limit_memtables(&self, db: &DB, flushes_max: usize) -> Result<(), StorageError> {
         let bytes_max = self.tuning.memtable_bytes * flushes_max;
         if int_property(db, properties::CUR_SIZE_ALL_MEM_TABLES) <= bytes_max as u64 {
@@ -198,7 +205,8 @@ impl RocksEngine {
         with_flush_watchdog(db, || db.flush()).map_err(|error| self.storage_error(error))
     }
 
-    /// Walks the entries that begin with `key`. They all share its position prefix.
+    /// Walks the entries whose keys begin with `key_prefix`. `iterator` is confined to the keys with the same
+    /// first four bytes (the ring position), which include all of these entries.
     fn walk_prefix(
         &self,
         iterator: &mut DBRawIterator<'_>,
@@ -319,14 +327,15 @@ impl Engine for RocksEngine {
         self.disk_iterators.release_idle();
     }
 
-    /// Batches identify column families by number. RocksDB numbers families in creation order, so in a
-    /// directory that predates some of them, those are numbered last.
+    /// Encoded batches identify column families by ID, so RocksDB's IDs must equal the discriminants of
+    /// [`Family`]. RocksDB assigns IDs in the order of creation, so they can differ in a directory that was
+    /// created without some of the families and gained them later.
     fn check(&self) -> Result<(), StorageError> {
         let db = self.database()?;
         for family in Family::ALL.into_iter().filter(|family| *family != Family::Rows) {
             let mut probe = WriteBatch::default();
             probe.put_cf(&self::family(&db, family)?, [], []);
-            // The family number follows the 12-byte header and the tag.
+            // The family's ID follows the batch's 12-byte header and the operation's one-byte type.
             if probe.data().get(13).copied().map(usize::from) != Some(family as usize) {
                 return Err(StorageError::corrupt(format!(
                     "column family {} has an unexpected number",
@@ -380,15 +389,17 @@ impl Engine for RocksEngine {
         let errors_before = errors();
         with_flush_watchdog(&db, || {
             db.flush().map_err(|error| self.storage_error(error))?;
-            // This call also flushes more recent writes, and does not report errors.
+            // This call first flushes the writes that have arrived since the flush above, so it needs the
+            // watchdog too. It does not return errors, so they are detected by the error count.
             db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
             Ok(())
         })?;
         if errors() == errors_before {
             return Ok(());
         }
-        // If the cause was corruption, this probe write is rejected. The next regular write handles that
-        // case.
+        // The compaction failed. If the cause was corruption, RocksDB rejects the following test write.
+        // Nothing needs to be done here in that case, because the next regular write is rejected too, and
+        // reopens the database.
         let mut probe = WriteBatch::default();
         probe.delete_cf(&family(&db, Family::Meta)?, []);
         if let Err(StorageError::Corrupt { .. }) =
@@ -397,8 +408,9 @@ impl Engine for RocksEngine {
             return Ok(());
         }
         drop((db, maintenance));
-        // After running out of disk space, RocksDB rejects compactions whose input is larger than the free
-        // space, even if the output would be tiny. Reopening resets that.
+        // Otherwise, assume that the disk was full. From then on, RocksDB rejects compactions whose input is
+        // larger than the free space, even if the output would be tiny. Reopening the database lifts that
+        // restriction.
         self.stop_writes();
         self.make_writable()?;
         Err(StorageError::Full { detail: "a compaction was aborted".into() })
@@ -455,8 +467,9 @@ impl tuning::Tuning {
     }
 }
 
-/// Gyre's column families in ID order, then any that another version of Gyre created. RocksDB must open all
-/// families, and an unsupported format can only be rejected after opening the database and reading it.
+/// The names of Gyre's column families in ID order, followed by any others that another version of Gyre has
+/// created in `dir`. RocksDB opens a database only if all its families are listed, and the database must be
+/// opened even to find out that its format version is unsupported.
 fn family_names(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = Family::ALL.iter().map(|family| family.name().to_owned()).collect();
     for other in DB::list_cf(&Options::default(), dir).unwrap_or_default() {

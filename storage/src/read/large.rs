@@ -1,5 +1,6 @@
-//! Streaming reads of a collection that may not fit in memory: a projection of its elements, or a summary of
-//! all.
+//! Reads of a collection that may not fit in memory. They iterate over its elements on disk, and return
+//! either a *projection*, which has only the requested elements, or a *summary*, which has only the digest
+//! and the number of the elements.
 
 use std::collections::BTreeSet;
 
@@ -12,15 +13,18 @@ use crate::key::KeyRef;
 use crate::row::{Body, Cell};
 use crate::version::Version;
 
-/// Maximum number of attempts at a summary, which restarts if the key is replaced concurrently.
+/// Maximum number of attempts to compute a summary. The computation restarts if a concurrent `SET` or `DEL`
+/// replaces the key.
 const ATTEMPTS_MAX: usize = 8;
 
 /// What [`LargeKeyReader::scan`] does with an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ElementAction {
+    /// Add the element to the record.
     Keep,
-    /// Omit the element, but include it in the record's lengths and digest.
+    /// Omit the element, but include it in the record's element counts and digest.
     Count,
+    /// Omit the element, and do not count it.
     Skip,
     /// Omit the element and all that follow.
     Stop,
@@ -31,8 +35,8 @@ pub(crate) struct LargeKeyReader<'a> {
     engine: &'a dyn Engine,
     /// The common prefix of the key's row keys.
     key_prefix: Vec<u8>,
-    /// Elements at or below this version are superseded. The register sorts after them, so it is read
-    /// separately first.
+    /// Elements at or below this version are superseded. It is the greater of the register's version and the
+    /// flush version. On disk the register sorts after the elements, so it is read separately before them.
     base: Version,
 }
 
@@ -57,9 +61,10 @@ impl<'a> LargeKeyReader<'a> {
         self.base
     }
 
-    /// Reads the record with its collection-wide rows. Passes the newest row of every other element that is
-    /// not superseded, from ID `from` on, to `choose`, in the form that
-    /// [`Elements::put`](crate::Elements::put) accepts.
+    /// Reads the key's record. Rows that apply to the whole collection, such as its expiry, are always
+    /// included. For every other element, from the ID `from` on, `choose` decides what to do. It receives the
+    /// ID, version and content of the element's newest row, as [`Elements::put`](crate::Elements::put) does.
+    /// Superseded and trimmed elements are skipped without a call.
     pub(crate) fn scan(
         &self,
         strings: Strings,
@@ -95,8 +100,9 @@ impl<'a> LargeKeyReader<'a> {
         Ok(assembler)
     }
 
-    /// Reads the record with the digest and lengths of all elements, but keeps only the first element that
-    /// satisfies `is_wanted`, if any. Strings are left empty. Takes linear time and constant memory.
+    /// Reads a summary: a record whose digest and element counts cover all elements, but which holds only the
+    /// first element that satisfies `is_wanted`, if any. Strings are left empty. Takes linear time and
+    /// constant memory.
     pub(crate) fn summary(
         mut self,
         is_wanted: impl Fn(Version, Option<&[u8]>) -> bool,
@@ -109,8 +115,8 @@ impl<'a> LargeKeyReader<'a> {
                 if should_keep { ElementAction::Keep } else { ElementAction::Count }
             })?;
             self.base = assembler.complete.as_ref().map_or(self.base, |record| record.base().max(self.base));
-            // If a new register superseded elements that were already counted, start over: they cannot be
-            // subtracted.
+            // If a new register superseded elements that were already counted, start over: they were not
+            // kept, so they cannot be subtracted from the counts and the digest.
             if oldest.is_none_or(|oldest| oldest > self.base) {
                 return Ok(assembler);
             }
@@ -120,8 +126,8 @@ impl<'a> LargeKeyReader<'a> {
         })
     }
 
-    /// Reads a projection: the elements with the IDs in `ids`, and whether the key has other elements of each
-    /// kind. Long strings are left empty.
+    /// Reads a projection: the elements with the encoded IDs in `ids` and, for each kind of element, whether
+    /// the key has further elements. Long strings are left empty.
     pub(crate) fn projection(&self, ids: &[u8]) -> Result<RecordAssembler, StorageError> {
         let requested: BTreeSet<ElementId> =
             ElementId::decode_all(ids).chain([ElementId::REWRITTEN]).collect();
@@ -150,6 +156,8 @@ impl<'a> LargeKeyReader<'a> {
     }
 }
 
+/// Whether the element describes the whole key: its expiry, a trim watermark, or the marker that makes the
+/// register's value obsolete.
 fn is_collection_wide(id: ElementId) -> bool {
     id.kind == ElementKind::Metadata || id == ElementId::REWRITTEN
 }

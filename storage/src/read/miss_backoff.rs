@@ -1,13 +1,16 @@
-//! Miss backoff for memory-only reads. A memory-only read that turns out to need the disk costs half of a
-//! full read, which then starts over. If the data set is much larger than memory, almost all attempts miss,
-//! so only a sample is tried.
+//! Backoff for memory-only reads. A read is first attempted without disk I/O. If it turns out to need the
+//! disk (a *miss*), it starts over as a disk read, and the attempt has wasted about half the cost of a full
+//! read. If the data set is much larger than memory, almost all attempts miss. So after a series of misses,
+//! most reads skip the attempt.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// After this many consecutive misses, only one in this many attempts is made.
+/// The number of consecutive misses after which the backoff begins. It is also the sampling interval: during
+/// the backoff, one read in 16 is still attempted in memory.
 const CONSECUTIVE_MISSES_MAX: u32 = 16;
 
-/// Number of attempts that missed or were skipped since the last hit. Concurrent updates may be lost.
+/// Number of attempts that missed or were skipped since the last hit. Concurrent updates may be lost, which
+/// is harmless for a heuristic.
 #[derive(Debug, Default)]
 pub(crate) struct MissBackoff(AtomicU32);
 
@@ -29,7 +32,8 @@ impl MissBackoff {
 mod tests {
     use super::*;
 
-    /// The number of `calls` attempts that are made, if each returns `found`.
+    /// Calls [`MissBackoff::attempt`] `calls` times with a read that returns `found`. Returns how often the
+    /// read actually ran.
     fn attempts(backoff: &MissBackoff, calls: u32, found: Option<()>) -> u32 {
         let mut attempts = 0;
         for _ in 0..calls {

@@ -74,7 +74,9 @@ impl<'a> RecordBuilder<'a> {
         &mut self.elements
     }
 
-    /// Whether the string with `version` has since been copied into chunks.
+    /// Whether the value of the register row with `version` is obsolete, because a later write has set the
+    /// [`ElementId::REWRITTEN`] marker. An in-place update such as `SETRANGE` sets it when it copies a long
+    /// string into elements (*chunks*).
     pub(crate) fn is_rewritten_since(&self, version: Version) -> bool {
         self.elements.rewritten_at().is_some_and(|at| at > version)
     }
@@ -100,8 +102,9 @@ impl<'a> RecordBuilder<'a> {
                     *own = cell;
                 }
             }
-            // A record stores its number of counter cells in 16 bits. A key gains one cell per node restart,
-            // so this limit is unlikely to be reached.
+            // A record stores its number of counter cells in 16 bits. A key gains one cell per actor that
+            // increments it, which is about one per node restart, so this limit is unlikely to be reached.
+            // Further cells are ignored.
             Err(at) if self.counters.len() < usize::from(u16::MAX) => self.counters.insert(at, cell),
             Err(_) => {}
         }
@@ -112,8 +115,9 @@ impl<'a> RecordBuilder<'a> {
         self.register.map_or(Version::ZERO, |register| register.version)
     }
 
-    /// The register, unless it is a [purge marker](Record::apply_gc_watermark) and the key has other cells.
-    /// Those cells were written as if the key had no register.
+    /// The register to encode. A [purge marker](Record::apply_gc_watermark), the placeholder register of a
+    /// key that tombstone GC hides, is left out if the key has other cells, because those cells were written
+    /// as if the key had no register.
     fn visible_register(&self) -> Option<Register<'a>> {
         let has_cells = !self.counters.is_empty() || !self.siblings.is_empty() || !self.elements.is_empty();
         self.register.filter(|r| r.version > Version::ZERO || !has_cells)
@@ -132,7 +136,7 @@ impl<'a> RecordBuilder<'a> {
         record.with_elements(self.elements.newer_than(self.base()).end_bulk_load())
     }
 
-    /// The collected elements, if there are any.
+    /// The collected elements that are newer than the register, if there are any.
     pub(crate) fn elements(&self) -> Option<Elements> {
         Some(self.elements.newer_than(self.base()).end_bulk_load()).filter(|elements| !elements.is_empty())
     }

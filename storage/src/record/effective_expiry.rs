@@ -1,4 +1,8 @@
-//! A key's effective expiry, derived from all its rows.
+//! A key's *effective expiry*: the time at which the key as a whole ceases to exist. It is derived from all
+//! the key's rows, because the register, each sibling and a collection can have their own expiry.
+//!
+//! The functions here ignore the rows that `FLUSHDB` has deleted: those at or below their `flush_version`
+//! argument.
 
 use super::{Record, Register};
 use crate::elements::Elements;
@@ -30,7 +34,7 @@ impl EffectiveExpiry {
         (self != EffectiveExpiry::NEVER).then_some(self.0)
     }
 
-    /// The effective expiry of a key whose only row is `row`, under `flush_version`.
+    /// The effective expiry of a key whose only row is `row`.
     pub(crate) fn from_row(row: &Row<'_>, flush_version: Version) -> EffectiveExpiry {
         match (Register::of(row), row.body) {
             (Some(register), _) if register.version > flush_version => register.effective_expiry(),
@@ -51,12 +55,13 @@ impl Register<'_> {
 }
 
 impl Record {
-    /// The effective expiry under `flush_version`: the key has a [view](Record::view) before that time, and
-    /// none after. Cheap for keys without siblings.
+    /// The key's effective expiry: [`Record::view`] returns a value before that time, and `None` from then
+    /// on. Cheap for keys without siblings.
     pub(crate) fn effective_expiry(&self, flush_version: Version) -> EffectiveExpiry {
         let elements = self.elements().map(|elements| elements.borrow_newer_than(flush_version));
         let collection = elements.filter(|elements| elements.kind().is_some());
-        // A string takes precedence over elements.
+        // A live string hides a collection, which becomes visible when the string expires. So the key exists
+        // until both have expired.
         self.effective_string_expiry(flush_version).max(
             collection
                 .map_or(EffectiveExpiry::ABSENT, |elements| EffectiveExpiry::from_expiry(elements.expiry())),
@@ -72,7 +77,8 @@ impl Record {
         }
     }
 
-    /// The effective expiry of the [plain view](Record::plain_view).
+    /// The effective expiry of the [plain value](Record::plain_view), the string that was written without a
+    /// causal context.
     fn effective_plain_expiry(&self, flush_version: Version) -> EffectiveExpiry {
         let register = self.register().filter(|register| register.version > flush_version);
         let elements = self.elements().map(|elements| elements.borrow_newer_than(flush_version));
@@ -89,7 +95,8 @@ impl Record {
         }
     }
 
-    /// The latest effective expiry of any visible value.
+    /// For a key with siblings: the latest effective expiry among its siblings, including the plain value
+    /// unless a write with a causal context has replaced it.
     fn effective_sibling_expiry(&self) -> EffectiveExpiry {
         let state = self.sibling_state();
         let live = state.set.siblings().iter().filter(|sibling| sibling.is_live(UnixMillis(0)));

@@ -1,15 +1,18 @@
 //! The encoded form of a record with elements:
 //!
 //! ```text
-//! 64 | bit mask of omitted kinds u8 | head length u32 | head (a record without elements) | elements
+//! marker u8 = 64 | omitted kinds u8 | head length u32 | head (a record without elements) | elements
 //! element = ID (kind u8, u128 BE) | version (hlc u64, node u64) | length + 1 varint (0: tombstone) | content
 //! ```
+//!
+//! A read may request only some of a key's elements. `omitted kinds` then has a bit set for each
+//! [`ElementKind`] of which the key has further elements that the record leaves out.
 
 use super::{ELEMENTS, Record, put_version, version_at};
 use crate::elements::{ElementId, ElementKind, Elements, take_content};
 use crate::varint;
 
-/// Length of an element ID and a version.
+/// Length of the fixed-size fields of an encoded element: its ID and its version.
 const FIXED_BYTES: usize = 1 + 16 + 16;
 
 pub(super) fn encode_elements(head: &[u8], elements: &Elements) -> Vec<u8> {

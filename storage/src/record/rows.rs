@@ -41,8 +41,8 @@ impl Record {
         register.into_iter().chain(counters).chain(siblings).chain(elements)
     }
 
-    /// Visits the same rows as [`Record::rows`], but combines all elements into one element patch, which a
-    /// store applies atomically.
+    /// Visits the same rows as [`Record::rows`], but combines all elements into a single [`Cell::Patch`] row,
+    /// so that a store applies them atomically.
     pub fn each_row(&self, key: KeyRef<'_>, mut visit: impl FnMut(&Row<'_>)) {
         self.rows(key)
             .take_while(|row| !matches!(row.cell, Cell::Element { .. }))
@@ -53,8 +53,8 @@ impl Record {
         }
     }
 
-    /// The rows that a repair must send: those that `other` lacks or has an older version of. Omits cells
-    /// that this record's register has permanently superseded.
+    /// The rows that a repair must send: those that `other` lacks or has an older version of. Omits counter
+    /// and sibling cells whose base is outdated, because they can never count again.
     pub fn rows_missing_in<'a>(
         &'a self,
         other: &'a Record,

@@ -1,25 +1,29 @@
 //! The sibling cells of a record.
 //!
 //! ```text
-//! bytes that follow: u32 | cells: u16
-//! cells × { actor u64, version (hlc, node), base (hlc, node), length u32, encoded set }      by ascending actor
+//! length of the rest of this block: u32 | cells: u16
+//! cells × { actor u64, version (hlc, node), base (hlc, node), length u32, encoded set }  by ascending actor
 //! ```
 //!
-//! Each actor writes its whole view of the key's siblings into its own cell, together with the register
-//! version that it has seen (the *base*). The key's state is the join of the cells on the greatest base. It
-//! also includes the register's value, if the register is that base and no cell has replaced the value. So
-//! SET and DEL, which give the key a newer base, replace all siblings.
+//! Each actor writes all the siblings of the key that it knows, as a [`SiblingSet`], into its own cell,
+//! together with the newest register version that it has seen (the *base*). The key's siblings are the merge
+//! (*join*) of the sets of the cells that have the greatest base. The register's value counts as one more
+//! sibling if the register's version is that base and no write in those cells has replaced the value. `SET`
+//! and `DEL` give the key a newer base, so they replace all siblings.
 //!
-//! A record drops redundant cells: a cell from which a newer cell on the same base descends, and a cell on an
-//! older base that is no newer than the newest base. This loses nothing. An actor's later rows descend from
-//! its earlier ones, so any row that supersedes a row also supersedes the older rows of that cell, and the
-//! merge remains commutative, associative and idempotent. Once a write has seen all others, its cell is the
-//! only one.
+//! A cell *descends* from another if its set already reflects every write in the other's set.
 //!
-//! A cell is kept if the row that supersedes it has an *older* version, because its actor must find the
-//! cell's version in the record in order to assign a higher one to its next row. (Such a cell on an older
-//! base is ignored by reads. It arises when a SET with a lagging clock is concurrent with a write that has a
-//! causal context.)
+//! A record drops two kinds of redundant cells. The first is a cell from which a newer cell with the same
+//! base descends. The second is a cell with an outdated base, if the cell's own version is not above the
+//! greatest base. Dropping them loses nothing. An actor's later rows descend from its earlier ones, so
+//! whatever supersedes a cell's newest row also supersedes its older rows, should they arrive again. The
+//! merge of records therefore remains commutative, associative and idempotent. Once a write has seen all
+//! other writes, its cell is the only one left.
+//!
+//! A redundant cell is kept if the row that supersedes it has an *older* version than the cell. The cell's
+//! actor must give its next row a higher version than this one, and would not find such a high version
+//! anywhere else in the record. If the kept cell has an outdated base, reads ignore it. This case arises when
+//! a `SET` on a node with a lagging clock is concurrent with a write that has a causal context.
 
 use std::borrow::Cow;
 
@@ -27,8 +31,8 @@ use super::{MalformedRecord, Record, Register, SIBLINGS, ValueView, put_version,
 use crate::siblings::{Dot, PLAIN, SiblingSet};
 use crate::version::{Hlc, UnixMillis, Version};
 
-/// Maximum number of sibling cells in a record. Only actors with mutually concurrent writes have separate
-/// cells.
+/// Maximum number of sibling cells in a record. A record needs several cells only for actors whose writes are
+/// concurrent with each other.
 const CELLS_MAX: usize = 1_024;
 /// Length of the header before the cells.
 const BLOCK_HEADER_BYTES: usize = 6;
@@ -43,6 +47,7 @@ pub struct SiblingCell<'a> {
     pub version: Version,
     /// The register version that the set is based on.
     pub base: Version,
+    /// The encoded [`SiblingSet`].
     pub set: &'a [u8],
 }
 
@@ -51,10 +56,11 @@ pub struct SiblingCell<'a> {
 pub struct SiblingState<'a> {
     /// The version that the set is based on: the register's, or a newer one that a cell refers to.
     pub base: Version,
-    /// The values written with a causal context. The actor [`PLAIN`] represents writes without one.
+    /// The values written with a causal context. In the set's version vector, the reserved actor [`PLAIN`]
+    /// stands for the writes without a context.
     pub set: SiblingSet<'a>,
-    /// The dot of the visible write without a context, if any. A context must cover it, under [`PLAIN`], to
-    /// replace that write.
+    /// The dot (the write's ID) of the *plain* value, the one written without a context, if there is such a
+    /// value. Its actor is [`PLAIN`]. A write replaces the plain value only if its context covers this dot.
     pub plain: Option<Dot>,
 }
 
@@ -67,7 +73,7 @@ pub struct LiveSibling<'a> {
     pub value: ValueView<'a>,
 }
 
-/// A cell that a builder has collected.
+/// A sibling cell that a [`RecordBuilder`](super::RecordBuilder) has collected.
 pub(super) struct StagedSiblings<'a> {
     actor: u64,
     pub(super) version: Version,
@@ -76,9 +82,10 @@ pub(super) struct StagedSiblings<'a> {
 }
 
 impl StagedSiblings<'_> {
-    /// Whether `other`, a row of the same cell, wins the merge: it is newer, or it is a less swept form of
-    /// this row, as for registers (see [`Register::is_superseded_by`]). Values are swept individually, so the
-    /// form with fewer swept values is the earlier one.
+    /// Whether `other`, a row of the same cell, wins the merge: it is newer, or it has the same version and
+    /// the expiry sweeper has freed fewer of its values. Registers follow the same rule (see
+    /// [`Register::is_superseded_by`]). The sweeper frees the values one by one in order of expiry, so the
+    /// row with fewer freed values has every value that the other has.
     fn is_superseded_by(&self, other: &StagedSiblings<'_>) -> bool {
         let swept = |staged: &StagedSiblings<'_>| decoded(&staged.cell()).swept_count();
         self.version < other.version
@@ -98,7 +105,7 @@ impl<'a> From<SiblingCell<'a>> for StagedSiblings<'a> {
 }
 
 impl SiblingState<'_> {
-    /// The context of a client that has read this state.
+    /// The causal context that a client receives when it reads this state.
     pub fn seen(&self) -> crate::siblings::VersionVector {
         let mut seen = self.set.seen().clone();
         if let Some(plain) = self.plain {
@@ -156,7 +163,7 @@ impl Record {
     }
 
     /// Every value that a client sees at `now`, newest first: those written with a context, and the one
-    /// written without a context unless a context covers it.
+    /// written without a context, unless a write with a context has replaced it.
     pub fn siblings(&self, now: UnixMillis) -> Vec<LiveSibling<'_>> {
         let state = self.sibling_state();
         let live = state.set.siblings().iter().filter(|sibling| sibling.is_live(now));
@@ -178,7 +185,8 @@ impl Record {
         siblings
     }
 
-    /// The dot of the newest row written without a context on `base`; `None` if there is only a tombstone.
+    /// The dot of the plain value, whose event is the timestamp of the newest row that contributes to that
+    /// value. `None` if the register's version is not `base`, or if the key has no plain value.
     fn plain_dot(&self, base: Version) -> Option<Dot> {
         let register = self.base();
         if register != base {
@@ -192,14 +200,17 @@ impl Record {
         Some(Dot { event, actor: PLAIN })
     }
 
-    /// The base for new siblings of a dead key that not all replicas have purged yet. It exceeds any version
-    /// that those replicas may still return, and is the same on all nodes with the same GC watermark.
+    /// If the record is a [purge marker](Record::apply_gc_watermark), returns the base for new siblings. The
+    /// key is then deleted or expired, but some replicas may still return its old rows. The base is just
+    /// above the GC watermark, so it supersedes those rows, and it is the same on all nodes with the same
+    /// watermark.
     fn purge_marker_base(&self) -> Option<Version> {
         let purge_marker = self.register().filter(|_| self.is_purge_marker())?;
         Some(Version { hlc: Hlc::from_millis(purge_marker.expiry?.0.saturating_add(1)), node: 0 })
     }
 
-    /// Whether a key with siblings has no live value at `gc_watermark`, and no row above it.
+    /// Whether a key with siblings has no live value at the time `gc_watermark`, and no row that is newer
+    /// than that time.
     pub(super) fn siblings_are_dead_at(&self, gc_watermark: Hlc) -> bool {
         let state = self.sibling_state();
         let has_expired = |expiry: Option<UnixMillis>| expiry.is_some_and(|at| at.0 <= gc_watermark.millis());
@@ -326,14 +337,16 @@ pub(super) fn put_cells(out: &mut Vec<u8>, cells: &[SiblingCell<'_>]) {
     }
 }
 
-/// Whether `other` supersedes `cell`, which has the same base. (The actor breaks ties: a node that lost its
-/// disk, and with it its persisted clock bound, might reuse a version as a different actor.)
+/// Whether `other` supersedes `cell`, which has the same base. If their versions are equal, the actor IDs
+/// break the tie. Equal versions are possible because a node that has lost its disk has also lost the
+/// persisted upper bound of its clock, and might assign a version again under its new actor ID.
 fn dominates(other: &SiblingCell<'_>, cell: &SiblingCell<'_>) -> bool {
     let is_newer = (other.version, other.actor) >= (cell.version, cell.actor);
     is_newer && decoded(other).descends_from(&decoded(cell))
 }
 
-/// Decodes the set of a cell. Cells are validated on input.
+/// Decodes the set of a cell. This does not fail, because cells are validated when they are received or read
+/// from disk.
 fn decoded<'a>(cell: &SiblingCell<'a>) -> SiblingSet<'a> {
     SiblingSet::decode(cell.set).unwrap_or_default()
 }

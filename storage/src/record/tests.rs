@@ -135,7 +135,7 @@ fn superseded_counters_affect_neither_digests_nor_repairs() {
     assert_eq!(with_superseded.digest(), register.digest());
     assert_eq!(with_superseded.rows_missing_in(&register, key).count(), 0);
     let ahead = register.merge(&Record::from_row(&counter(1, 7, version(6), 3)));
-    assert_ne!(ahead.digest(), register.digest(), "the counter's base register may still arrive");
+    assert_ne!(ahead.digest(), register.digest(), "the register of the newer base may still arrive");
     assert_eq!(ahead.rows_missing_in(&register, key).count(), 1);
 }
 
@@ -171,6 +171,8 @@ fn integers_parse_as_in_redis() {
     }
 }
 
+/// A row of the sibling cell of `actor`, for a write of `value`. `seen` is the write's causal context, as
+/// pairs of actor and event.
 fn siblings(actor: u64, hlc: u64, base: Version, seen: &[(u64, u64)], value: &'static [u8]) -> Row<'static> {
     let mut set = SiblingSet::default();
     let mut context = VersionVector::default();
@@ -274,7 +276,7 @@ fn a_counter_appears_as_the_sibling_without_a_context() {
     let record = record.merge(&Record::from_row(&replaced));
     assert_eq!(record.siblings(NOW).len(), 1);
     let incremented_again = record.merge(&Record::from_row(&counter(1, 9, Version::ZERO, 4)));
-    assert_eq!(incremented_again.siblings(NOW).len(), 2, "an increment that the context had not seen");
+    assert_eq!(incremented_again.siblings(NOW).len(), 2, "a later increment is a sibling again");
 }
 
 #[test]

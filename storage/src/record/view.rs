@@ -13,7 +13,7 @@ use crate::version::{UnixMillis, Version};
 pub enum ValueView<'a> {
     /// A plain string.
     Bytes(&'a [u8]),
-    /// An integer register plus its counter cells, or counter cells alone.
+    /// A counter: the sum of the counter cells, plus the integer in the register if there is one.
     Integer(i64),
     /// A collection of this kind: its [elements](Record::elements).
     Elements(ElementKind),
@@ -31,8 +31,8 @@ impl<'a> ValueView<'a> {
 }
 
 impl Record {
-    /// The value that a client sees at `now`, or `None` if the key does not exist. With several siblings, the
-    /// newest.
+    /// The value that a client sees at `now`, or `None` if the key does not exist. If the key has several
+    /// siblings, returns the newest.
     pub fn view(&self, now: UnixMillis) -> Option<ValueView<'_>> {
         let string = if self.has_sibling_cells() {
             self.siblings(now).first().map(|sibling| sibling.value)
@@ -42,8 +42,8 @@ impl Record {
         string.or_else(|| self.unexpired_kind(now).map(ValueView::Elements))
     }
 
-    /// Whether the key exists at `now`. Equivalent to having a [view](Record::view), which can be slow to
-    /// assemble.
+    /// Whether the key exists at `now`. Equivalent to checking whether [`Record::view`] returns a value, but
+    /// does not assemble that value, which can be slow.
     pub fn is_live(&self, now: UnixMillis) -> bool {
         self.effective_expiry(Version::ZERO).is_live_at(now)
     }
@@ -59,7 +59,9 @@ impl Record {
         }
     }
 
-    /// The key's string at `now`, if it has no siblings, counters or HyperLogLog additions.
+    /// The key's string at `now`, without assembling it from its *chunks*, the elements that hold a long
+    /// string after an in-place update. Returns `None` if the key has no live string, or has siblings,
+    /// counters or HyperLogLog additions.
     pub fn text(&self, now: UnixMillis) -> Option<ChunkedString<'_>> {
         let is_composite = self.has_counters()
             || self.elements().is_some_and(|elements| elements.len(ElementKind::Sketch) > 0);
@@ -80,9 +82,12 @@ impl Record {
         self.bytes().max(chunked.map_or(0, |elements| ChunkedString::new(&[], elements).len()))
     }
 
-    /// Returns an equal record. [`Record::view`] memoizes the assembled string, and clones normally share it.
-    /// For a sparse string, the returned record does not. Otherwise the row cache could hold hundreds of
-    /// megabytes for a record that it accounts as one chunk.
+    /// Returns an equal record on which [`Record::view`] can be called without enlarging the row cache.
+    ///
+    /// `view` memoizes the assembled string, and clones of a record normally share that string. If the string
+    /// is sparse (mostly zeros that are not stored), the returned record does not share it. Otherwise the
+    /// clone in the row cache could hold hundreds of megabytes, while the cache counts only the few chunks
+    /// that are stored.
     #[must_use]
     pub fn detached(self) -> Record {
         match self.collection() {
@@ -101,7 +106,8 @@ impl Record {
         has_value && !elements.is_rewritten() || elements.has_string()
     }
 
-    /// The string's most recently set expiry.
+    /// The string's most recently set expiry: that of the element that overrides the key's expiry if there is
+    /// one, and otherwise that of the register.
     pub(super) fn string_expiry(&self) -> Option<UnixMillis> {
         let expiry_override = self.elements().and_then(Elements::expiry_override);
         expiry_override.unwrap_or_else(|| self.register().and_then(|register| register.expiry))
@@ -121,8 +127,8 @@ impl Record {
         self.has_expired(now) || self.has_sibling_cells() && !self.is_live(now)
     }
 
-    /// Whether this replica swept the value although another replica had extended its expiry. Repair must
-    /// then restore the value.
+    /// Whether this replica's expiry sweeper freed the register's value before a row arrived that extended
+    /// its expiry. Repair must then restore the value.
     pub(super) fn is_swept_too_early(&self) -> bool {
         let is_extended =
             |elements: &Elements| elements.expiry_override().is_some() && !elements.is_rewritten();
@@ -148,14 +154,14 @@ impl Record {
         elements.kind()
     }
 
-    /// The counter cells that contribute to the value: those based on the newest register row (or on its
-    /// absence, or on its tombstone). Excludes cells from before an expired key was
-    /// [recreated](crate::ElementId::REWRITTEN).
+    /// The counter cells that contribute to the value: those whose base is the newest register row, which may
+    /// be a tombstone, or [`Version::ZERO`] if the key has no register row. If the key has expired and was
+    /// then [recreated](crate::ElementId::REWRITTEN), the cells that were written before that are excluded.
     pub fn active_counters(&self) -> impl Iterator<Item = CounterCell> + '_ {
         self.active_counters_above(Version::ZERO)
     }
 
-    /// Like [`Record::active_counters`], under `flush_version`.
+    /// Like [`Record::active_counters`], but ignores the rows at or below `flush_version`.
     pub(super) fn active_counters_above(
         &self,
         flush_version: Version,
@@ -168,10 +174,11 @@ impl Record {
         self.counters().filter(move |cell| cell.base == base && cell.version > since)
     }
 
-    /// The *plain* value: the one written without a causal context, unless it has been replaced.
+    /// The *plain* value: the string or counter that was written without a causal context, by commands such
+    /// as `SET` and `INCR`. The caller must check whether a sibling has replaced it.
     ///
-    /// A register that counters are based on is normally an integer. If it is not, its bytes win and the
-    /// counters are ignored.
+    /// A register that counters are based on is normally an integer. If it is not, its string is returned and
+    /// the counters are ignored.
     pub(super) fn plain_view(&self, now: UnixMillis) -> Option<ValueView<'_>> {
         if self.has_expired(now) {
             return None;
@@ -200,7 +207,8 @@ impl Record {
         is_visible.then_some(encoding)
     }
 
-    /// The key's expiry, if it is live at `now` and has one. With several siblings, the expiry of the newest.
+    /// The key's expiry, if it is live at `now` and has one. If the key has several siblings, returns the
+    /// expiry of the newest.
     pub fn expiry(&self, now: UnixMillis) -> Option<UnixMillis> {
         if self.kind(now).is_some() {
             return self.elements().and_then(Elements::expiry);

@@ -1,12 +1,13 @@
-//! Applies flush versions and GC watermarks to records.
+//! Removes from a record the rows that `FLUSHDB` has deleted (by a flush version) or that tombstone GC hides
+//! (by a GC watermark).
 
 use super::{EXPIRY, Record, RecordBuilder, Register, SIBLINGS, TOMBSTONE};
 use crate::elements::Elements;
 use crate::version::{Hlc, UnixMillis, Version};
 
 impl Record {
-    /// Applies `flush_version`: drops every row at or below it, and makes the register at least a tombstone
-    /// of that version. [`Version::ZERO`] means no flush.
+    /// Applies `flush_version`: drops every row at or below it. Unless the register is newer, it becomes a
+    /// tombstone of that version. [`Version::ZERO`] means no flush.
     pub fn apply_flush_version(&self, flush_version: Version) -> Record {
         let mut cells = self.counters().map(|c| c.version).chain(self.all_sibling_cells().map(|c| c.version));
         if flush_version == Version::ZERO
@@ -33,17 +34,18 @@ impl Record {
         }
     }
 
-    /// A quick check, on the flags byte, of whether the record can be dead at any GC watermark. Plain values
-    /// without an expiry and absent keys never are.
+    /// A quick check of whether the record could be [dead](Record::is_dead_at) at some GC watermark. A string
+    /// without an expiry or siblings is never dead, and neither is an absent key.
     pub fn may_be_dead(&self) -> bool {
         let has_no_live_element = |elements: &Elements| elements.kind().is_none();
         self.head().first().is_some_and(|flags| flags & (TOMBSTONE | EXPIRY | SIBLINGS) != 0)
             || self.elements().is_some_and(has_no_live_element)
     }
 
-    /// Whether the key is dead at `gc_watermark`: its register is at or below the watermark, and is either a
-    /// tombstone that no counter is based on or a value that had expired by then. This depends only on the
-    /// rows, not on a clock, so replicas with the same rows agree.
+    /// Whether the key is *dead* at `gc_watermark`, that is, was deleted or had expired by that time. For a
+    /// string, this means that its register is at or below the watermark, and is either a tombstone that no
+    /// counter is based on or a value that had expired by then. This depends only on the rows, not on a
+    /// clock, so replicas with the same rows agree.
     pub fn is_dead_at(&self, gc_watermark: Hlc) -> bool {
         if !self.may_be_dead() {
             return false;
@@ -70,15 +72,17 @@ impl Record {
             Some(_) => has_expired,
             None => !self.has_string() && self.active_counters().next().is_none(),
         };
-        // A counter with a newer base outlives the register: the database was flushed in between.
+        // A counter cell whose base is newer than the register keeps the key alive. Such a base is the flush
+        // version of a `FLUSHDB` that came after the register row.
         is_deleted && self.counters().all(|cell| cell.base <= register.version)
     }
 
     /// Applies `gc_watermark`: if the key is dead, drops the register and every older row.
     ///
-    /// A completely dead key leaves a *purge marker*, which has no rows and the digest of [`Record::ABSENT`].
-    /// The marker counts as expired (its expiry is the watermark), so an increment writes a new register, and
-    /// siblings start on a new base.
+    /// If no newer row remains, the result is a *purge marker*: a record with only a placeholder register of
+    /// version zero, which yields no rows and has the digest of [`Record::ABSENT`]. The marker counts as
+    /// expired (its expiry is the watermark), so an increment writes a new register row, and siblings start
+    /// on a new base. Those writes then supersede the old rows on replicas that do not hide the key yet.
     pub fn apply_gc_watermark(&self, gc_watermark: Hlc) -> Record {
         if !self.is_dead_at(gc_watermark) {
             return self.clone();

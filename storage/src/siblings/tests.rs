@@ -1,5 +1,6 @@
 //! Tests sibling sets against causal histories: after any sequence of writes, deletions and merges, each
-//! replica holds exactly the causally maximal writes that it knows.
+//! replica holds exactly the *causal maxima* of the writes that it has received: the writes that no other
+//! received write has replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,9 +16,10 @@ const CLIENTS: usize = 3;
 enum Step {
     /// A client reads at a replica.
     Get { client: usize, replica: usize },
-    /// A client writes at a replica, with the context of its last read or blindly.
+    /// A client writes at a replica, with the context of its last read, or with an empty context if
+    /// `is_blind` is set.
     Put { client: usize, replica: usize, is_blind: bool },
-    /// A client deletes the values of its last read at a replica.
+    /// A client sends a replica a deletion of the values that it last read.
     Delete { client: usize, replica: usize },
     /// A replica merges another replica's state.
     Sync { from: usize, to: usize },
@@ -37,8 +39,8 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The reference model, without vectors: a causal history of the known writes, each with the writes that it
-/// replaced.
+/// The reference model, which uses no version vectors: a causal history. It maps the number of each known
+/// write to the numbers of the writes that it replaced.
 #[derive(Clone, Debug, Default)]
 struct History(BTreeMap<u64, BTreeSet<u64>>);
 
@@ -64,9 +66,11 @@ struct World {
     sets: Vec<SiblingSet<'static>>,
     histories: Vec<History>,
     actors: Vec<u64>,
+    /// The context of each client's last read, as a version vector and as the model's set of writes.
     contexts: Vec<(VersionVector, BTreeSet<u64>)>,
-    /// A deletion is a write in the model, but has no value in any set.
+    /// The numbers of the deletions. A deletion is a write in the model, but has no value in any sibling set.
     deletions: BTreeSet<u64>,
+    /// The number of the next write, which is also the value that it writes.
     next: u64,
 }
 
@@ -117,7 +121,8 @@ impl World {
         }
     }
 
-    /// Events have gaps, like timestamps, and the replicas' clocks are skewed.
+    /// The event number for the next write at `replica`. Like real timestamps, the numbers have gaps, and
+    /// come from clocks that differ between replicas.
     fn event(&self, replica: usize, context: &VersionVector) -> u64 {
         let hlc = self.next * 3 % 50 + replica as u64 * 7;
         hlc.max(1 + self.sets[replica].seen().newest().max(context.newest()))
@@ -233,7 +238,8 @@ proptest! {
     fn decoding_never_panics_and_the_encoding_is_canonical(bytes in prop::collection::vec(any::<u8>(), 0..80), small: bool) {
         let mut bytes = bytes;
         if small {
-            // Counts and lengths must be small for decoding to get far.
+            // Random counts and lengths are almost always rejected at once. Small ones reach more of the
+            // decoder.
             bytes.iter_mut().for_each(|byte| *byte %= 4);
             bytes.insert(0, 1 + u8::from(bytes.len() % 2 == 0));
         }
@@ -282,7 +288,7 @@ fn the_encoding_is_the_documented_one() {
     expected.extend_from_slice(&[2, 0, 2, 0, 3, 0, 0, 0xc8, 0x01, 0]);
     expected.extend_from_slice(b"ab");
     assert_eq!(swept, expected);
-    // A value without an expiry cannot be swept, and a set without swept values must use the other format.
+    // A value without an expiry cannot be swept, and a set without swept values must use format 1.
     let encoded_set =
         |format: u8, sibling_headers: &[u8]| [&[format][..], &swept[1..18], sibling_headers].concat();
     for bytes in

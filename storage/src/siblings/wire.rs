@@ -1,15 +1,19 @@
 //! The encoding of version vectors and sibling sets in rows, records, messages and contexts.
 //!
 //! ```text
-//! vector   count varint | count × { actor u64 | event u64 }                                    by ascending actor
+//! vector   count varint | count × { actor u64 | event u64 }        by ascending actor
 //! set      format u8 = 1 | vector
-//!          count varint | count × { actor's index in the vector varint | actor's last event - event varint
-//!                                   | expiry ms varint (0: none) | value length varint }       by ascending dot
+//!          count varint | count × sibling header                    by ascending actor, then event
 //!          values
-//! swept    format u8 = 2 | a set with at least one swept value. As above, but the length field is 0 for a
-//!          swept value, which must have an expiry, and length + 1 for any other
+//! header   actor's index in the vector varint | (actor's last event - sibling's event) varint
+//!          | expiry ms varint (0: none) | value length varint
 //! ```
-//! Integers are little-endian, and varints are LEB128 in shortest form. The encoding is canonical.
+//! A set that has a *swept* sibling, one whose value has expired and was freed, uses format 2. It differs
+//! only in the value length: that field is 0 for a swept sibling, which must have an expiry, and the length
+//! plus 1 for any other sibling.
+//!
+//! Integers are little-endian, and varints are LEB128 in shortest form. The encoding is canonical: each set
+//! has exactly one valid encoding.
 
 use crate::varint;
 use crate::version::UnixMillis;

@@ -8,13 +8,13 @@ use crate::key::{KeyRef, Slot};
 use crate::scan::{self, Detail, PREFIX_END, ScanPage, ScanSpec};
 use crate::version::Version;
 
-/// Page limits.
+/// [`Checkpoint::page`] ends a page once it has reached either of these limits.
 const PAGE_KEYS: usize = 1_024;
 const PAGE_BYTES: usize = 4 << 20;
 
 impl Store {
-    /// Creates a store with all earlier commits in the new directory `to`. Its SST files are hard links.
-    /// Waits for a flush.
+    /// Creates a copy of the store, with all earlier commits, in the new directory `to`. The copy's SST files
+    /// are hard links to the originals. Blocks until the memtables have been flushed.
     pub fn checkpoint(&self, to: &Path) -> Result<(), StorageError> {
         self.check_poison()?;
         self.engine.checkpoint(to)
@@ -26,8 +26,8 @@ impl Store {
 pub struct Checkpoint(Store);
 
 impl Checkpoint {
-    /// Opens the checkpoint in `dir`. Uses little memory and few file descriptors, because the checkpoints of
-    /// all nodes are open at once.
+    /// Opens the checkpoint in `dir`. Uses little memory and few file descriptors, because a tool that reads
+    /// a backup opens the checkpoints of all nodes at once.
     #[cfg(feature = "rocksdb")]
     pub fn open(dir: &Path) -> Result<Checkpoint, StorageError> {
         let options = crate::StoreOptions {
@@ -41,7 +41,7 @@ impl Checkpoint {
         Store::from_engine(Box::new(engine), flush_versions, &options).map(Checkpoint)
     }
 
-    /// Whether `slot` was complete, with no rows known to be lost.
+    /// Whether `slot` was complete when the checkpoint was created: none of its rows was known to be lost.
     pub fn is_complete(&self, slot: Slot) -> bool {
         !self.0.incomplete.all().contains(slot)
     }
@@ -51,8 +51,9 @@ impl Checkpoint {
         self.0.flush_version(db)
     }
 
-    /// A page of all keys from the position prefix `from` on, as reads would return them. Incomplete slots
-    /// return the rows that they have.
+    /// A page of the keys of all databases, with their records as reads would return them. The page begins at
+    /// the position prefix `from` (the top 32 bits of a ring position). Unlike a read, this does not fail for
+    /// an incomplete slot, but returns the rows that the slot still has.
     pub fn page(&self, from: u64) -> Result<ScanPage, StorageError> {
         let range = ScanSpec { db: None, from, end: PREFIX_END, detail: Detail::Values };
         let (mut entries, mut bytes) = (Vec::new(), 0);

@@ -31,20 +31,21 @@ impl Store {
         result
     }
 
-    /// Like [`Store::commit`], for bulk writes from a thread that may block. First waits for any flush
-    /// backlog, so that other threads' commits do not stall. Only one thread at a time should call it.
+    /// Like [`Store::commit`], for bulk writes from a thread that may block. If too many memtables are
+    /// waiting to be flushed, it first waits for them, so that the bulk write does not make the engine stall
+    /// other threads' commits. Only one thread at a time should call it.
     pub fn commit_with_backpressure(&self, batch: &mut Batch) -> Result<(), StorageError> {
-        // The commit will hit the same error and report it.
+        // Ignore an error here: the commit below will hit the same error and report it.
         let _ = self.engine.wait_for_flush_backlog();
         self.commit(batch)
     }
 
-    /// Adds `rows` to `batch`, and commits the batch whenever their key names would exceed
-    /// [`REPEATED_NAME_BYTES_MAX`]. The caller commits the rest. For repairs, whose rows need not be stored
-    /// atomically. May block.
+    /// Adds `rows` to `batch`. Every row stores a copy of its key's name, so the batch is committed whenever
+    /// these copies would exceed [`REPEATED_NAME_BYTES_MAX`]. The caller must commit the rows that remain in
+    /// the batch. This is meant for repairs, whose rows need not be stored atomically. May block.
     ///
     /// # Errors
-    /// As [`Store::commit`]. Earlier rows may be stored.
+    /// The same as [`Store::commit`]. After an error, some of `rows` may have been stored.
     pub fn push_in_batches<'a>(
         &self,
         batch: &mut Batch,
@@ -63,10 +64,13 @@ impl Store {
         Ok(())
     }
 
-    /// Retains the rows that a full disk rejected if they belong to cells that only this node writes. Other
-    /// replicas may have these rows. This node derives a cell's next row from its local state, so the next
-    /// row would undo the rejected one. The rejected row is therefore written first, once space is available.
-    /// (If writes never resume, the store is reopened by a new process, which is a different actor.)
+    /// Keeps in memory those rows of `batch`, which a full disk has rejected, that belong to this node's own
+    /// counter and sibling cells. They are the first rows to be written once space is available.
+    ///
+    /// Other replicas may have stored such a row. This node derives a cell's next row from its local state,
+    /// so if it forgot the rejected row, the next row would undo that write on the other replicas. A restart
+    /// loses the retained rows, which is harmless: the new process is a different actor, with different
+    /// cells.
     fn retain_rejected_rows(&self, batch: &mut Batch) {
         let (mut rejected, own_actor) = (self.rejected_rows.lock(), batch.actor());
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
@@ -80,9 +84,10 @@ impl Store {
         }
     }
 
-    /// Whether this node may write its own counter or sibling cells. It may not while the store is poisoned,
-    /// or while a row of such a cell, rejected by a full disk, is still unwritten. Reads do not return that
-    /// row, other replicas may have it, and the cell's next row must descend from it.
+    /// Whether this node may write its own counter or sibling cells. It may not after an I/O error has
+    /// poisoned the store (which then rejects all writes), or while a row of such a cell that a full disk
+    /// rejected is still unwritten. The cell's next row must be derived from that row, because other replicas
+    /// may have it, but local reads do not return it yet.
     pub fn accepts_own_cells(&self) -> bool {
         self.poison.get().is_none() && !self.has_rejected_rows()
     }
@@ -115,7 +120,8 @@ impl Store {
         Ok(())
     }
 
-    /// Writes `batch`, after raising the clock mark if necessary.
+    /// Writes `batch`. If it has a row above the clock mark (the persisted upper bound on all row
+    /// timestamps), raises the mark first.
     fn write_with_clock_mark(&self, batch: &mut Batch) -> Result<(), StorageError> {
         if batch.newest() > self.clock_mark() {
             self.raise_clock_mark(batch.newest())?;
@@ -130,8 +136,9 @@ impl Store {
             self.space.update(self.engine.space(), None);
         }
         let sync = self.fsync == FsyncPolicy::Always;
-        // Syncing the batch also syncs the parts written before it. Each part waits for the flush backlog, so
-        // that other threads' commits do not stall.
+        // A string of more than 1 MiB is split into *parts*, which are written one by one before the batch,
+        // so syncing the batch also syncs them. Before each part, wait for any backlog of memtable flushes,
+        // so that the engine does not stall other threads' commits.
         let mut written = batch.parts().try_for_each(|part| {
             self.engine.wait_for_flush_backlog()?;
             self.engine.write(&part, false)?;
@@ -176,9 +183,10 @@ impl Store {
                 transitions.extend(transition.map(|transition| (key.slot(), key.db, transition)));
             }
         }
-        // After this fence, a caller that checks for RMWs sees every RMW that missed these rows (see
-        // `TimestampBounds::begin_rmw`). Likewise, a poller of the change log is either notified or sees the
-        // rows.
+        // This fence prevents two races. If a concurrent read-modify-write has missed these rows, the
+        // caller's later call of `may_have_newer_rmw` detects it (see `TimestampBounds::begin_rmw`). And if a
+        // thread starts to poll the change log now, either the rows are logged below, or that thread's reads
+        // see them.
         fence(Ordering::SeqCst);
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         self.changes.add(chunks.flatten().filter_map(|staged| {
@@ -189,16 +197,16 @@ impl Store {
     }
 }
 
-/// A decoded staged row.
+/// A row of a batch, decoded from the form in which it is written to the engine.
 struct ParsedRow<'a> {
     /// Only the top 32 bits of this key's ring position are set.
     key: KeyRef<'a>,
     row: Row<'a>,
-    /// Whether the value is stored separately, in parts.
+    /// Whether the value is a long string, which is stored in separate parts instead of in the row.
     is_in_parts: bool,
 }
 
-/// Always `Some`, because the batch encoded the row itself.
+/// Decodes `staged`. The result is always `Some`, because the bytes come from the batch's own encoder.
 fn parse<'a>(staged: &StagedRow<'a>) -> Option<ParsedRow<'a>> {
     let (decoded_key, value) = (decode_row_key(staged.key).ok()?, decode_row_value(staged.value).ok()?);
     let key = KeyRef::at(decoded_key.db, decoded_key.key, u64::from(decoded_key.prefix) << 32);

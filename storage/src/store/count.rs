@@ -1,5 +1,9 @@
-//! Recounting of keys, which corrects inexact key counts. A recount scans every key of a slot, so after a
-//! restart it also fills the row cache's Bloom filter.
+//! Recounts: scans that determine the number of live keys in a slot.
+//!
+//! Commits keep a key count for each slot up to date. The count becomes *inexact* if a commit cannot tell
+//! whether a key existed before, or if some keys may have expired. After a restart, every slot is
+//! *uncounted*. A recount makes the count exact again. It scans every key of the slot, so after a restart it
+//! also fills the row cache's Bloom filter.
 
 use std::sync::atomic::Ordering;
 
@@ -15,17 +19,19 @@ use crate::tree::PrefixRange;
 use crate::version::UnixMillis;
 use crate::visibility::Visibility;
 
-/// Maximum number of keys in uncounted slots that [`Store::count_keys`] scans. The rest is extrapolated.
+/// Maximum number of keys in uncounted slots that [`Store::count_keys`] scans. The counts of the remaining
+/// uncounted slots are extrapolated.
 const UNCOUNTED_KEYS_MAX: usize = 1 << 20;
 /// Maximum number of keys in inexact slots that [`Store::count_keys`] recounts: less than a millisecond of
 /// work. Other slots keep their estimates until [`Store::recount_step`] reaches them.
 const INEXACT_KEYS_MAX: usize = 1_024;
-/// The cost of starting a walk, in keys scanned.
+/// Seeking to the start of a range of slots takes about as long as scanning this many keys.
 const SEEK_COST_KEYS: usize = 64;
 
 impl Store {
-    /// The live keys of `slots` at `now`, by database number; databases past the end have none. Exact once
-    /// writes have paused briefly. May block: after a restart, it may first have to scan the keys.
+    /// The number of live keys in `slots` at `now`, indexed by database number. Databases beyond the end of
+    /// the vector have no keys. The numbers may be estimates, but become exact once writes have paused
+    /// briefly. May block: after a restart, it may first have to scan the keys.
     pub fn count_keys(&self, slots: &SlotSet, now: UnixMillis) -> Result<Vec<KeyCount>, StorageError> {
         let (uncounted, inexact) = self.key_counts.slots_to_recount(slots, now);
         self.recount(&uncounted, now, UNCOUNTED_KEYS_MAX, true)?;
@@ -34,9 +40,10 @@ impl Store {
         Ok(self.key_counts.count(slots, now))
     }
 
-    /// Recounts about `keys_max` keys of the slots that are inexact at `now`. Returns whether more remain.
-    /// Once every key has been scanned, the row cache's Bloom filter can identify absent keys. May block.
-    /// Call it after startup until nothing remains, and periodically afterwards.
+    /// Scans about `keys_max` keys to recount slots that are uncounted, or inexact at `now`. Returns whether
+    /// more slots remain to be recounted. Once every key has been scanned, the row cache's Bloom filter can
+    /// identify absent keys. May block. Call it after startup until nothing remains, and periodically
+    /// afterwards.
     ///
     /// If the store has more keys than the filter can hold (one per 16 bytes of row cache), uncounted slots
     /// are counted only [on demand](Store::count_keys), which may scan all data.
@@ -74,8 +81,8 @@ impl Store {
         Ok(is_empty)
     }
 
-    /// Invalidates the key counts and the Bloom filter, because new rows may appear without a commit. No
-    /// recount may be running.
+    /// Invalidates the key counts and the Bloom filter. Salvage needs this, because it can make rows reappear
+    /// without a commit. Must not be called while a recount is running.
     pub(super) fn invalidate_key_counts(&self) {
         self.cache.set_filter_complete(false);
         self.keys_in_filter.store(0, Ordering::Relaxed);
@@ -87,8 +94,9 @@ impl Store {
             && self.keys_in_filter.load(Ordering::Relaxed) < self.cache.filter_keys_max()
     }
 
-    /// Recounts `slots` in order until about `keys_max` keys were scanned. Unless `blocking` is set, the
-    /// result is discarded if Merkle trees are being hashed.
+    /// Recounts `slots` in order until about `keys_max` keys were scanned. Before it can apply the result, it
+    /// must wait for the commits in flight, which requires the hashing lock of the Merkle trees. If that lock
+    /// is taken and `blocking` is not set, the result is discarded.
     fn recount(
         &self,
         slots: &SlotSet,
@@ -130,7 +138,8 @@ impl Store {
         Ok(())
     }
 
-    /// Scans the slots of `run` until the key limit is reached. Always completes the first slot.
+    /// Scans the slots of `run` until `progress.keys_left` keys were scanned, and then to the end of the
+    /// current slot.
     fn scan_run(
         &self,
         run: SlotRun,

@@ -11,7 +11,8 @@ pub const FORMAT: u32 = 5;
 
 const META_FORMAT: &str = "storage.format";
 
-/// Rejects an engine that has another format, and records the current format in a new one.
+/// Fails if the data in `engine` has a format other than [`FORMAT`]. If the database is new, initializes it
+/// and records the format in it.
 pub(super) fn check(engine: &dyn Engine) -> Result<(), StorageError> {
     let found = engine.get(Family::Meta, META_FORMAT.as_bytes())?;
     let mut batch = Batch::default();

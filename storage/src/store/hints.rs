@@ -1,5 +1,7 @@
-//! The store's part of hinted handoff: storing, listing and removing hints, and deleting fallback rows after
-//! handoff.
+//! The store's part of hinted handoff: storing, listing and removing hints, and deleting *fallback rows*
+//! (rows that this node holds in place of a replica) after handoff. A hint's *target* is the node that missed
+//! the write. If a hint cannot be kept, its slot gets a *repair mark*, which requests anti-entropy for the
+//! slot.
 
 use super::Store;
 use crate::batch::Batch;
@@ -16,16 +18,17 @@ use crate::row::Row;
 use crate::slots::SlotSet;
 use crate::version::{Hlc, Version};
 
-/// Number of times [`Store::delete_fallback_rows`] tries to find the key's cache group without a commit in
-/// flight.
+/// The row cache hashes keys into *groups*, and rows may be deleted only while no commit to their key's group
+/// is in flight. [`Store::delete_fallback_rows`] checks for that at most this many times before it gives up.
 pub(super) const HANDOFF_ATTEMPTS_MAX: usize = 10_000;
-/// The same limit for tombstone GC and the expiry sweeper, which leave a busy key to their next pass.
+/// Like [`HANDOFF_ATTEMPTS_MAX`], for tombstone GC and the expiry sweeper. It is lower because they can retry
+/// the key in their next pass.
 pub(super) const PASS_ATTEMPTS_MAX: usize = 200;
 
 impl Store {
     /// Adds a hint to `batch`: node `target` missed the row of `key` with version `missed`. If hints have
     /// reached their size limit, or `target` is [closed](Store::close_hints), counts the hint as dropped and
-    /// marks the slot for repair instead. Returns whether the hint was added. Does not read.
+    /// marks the slot for repair instead. Returns whether the hint was added. Does not read from the engine.
     pub fn hint(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed: Version) -> bool {
         self.hints.stage(batch, target, key, missed)
     }
@@ -69,9 +72,9 @@ impl Store {
         })
     }
 
-    /// Examines the next `limit` hints of a pass. Removes those for rows older than `before` and those for
-    /// departed nodes, and marks their slots for repair in the same batch. Returns `None` when the pass is
-    /// complete; begin the next one with [`HintExpiryPass::default`].
+    /// Examines the next `limit` hints of a pass over all hints. Removes the hints whose missed row is older
+    /// than `before` or whose target no longer owns any slot, and marks their slots for repair in the same
+    /// batch. Returns `None` when the pass is complete; begin the next one with [`HintExpiryPass::default`].
     pub fn expire_hints(
         &self,
         mut pass: HintExpiryPass,
@@ -106,8 +109,8 @@ impl Store {
         Ok((!is_last).then_some(pass))
     }
 
-    /// Stops or resumes storing hints for `target`. Hints stop when the node has been down for longer than
-    /// they are retained.
+    /// Stops (if `is_closed`) or resumes storing hints for `target`. A target is *closed* once it has been
+    /// down for longer than the maximum age of a hint.
     pub fn close_hints(&self, target: u64, is_closed: bool) {
         self.hints.set_closed(target, is_closed);
     }
@@ -123,7 +126,7 @@ impl Store {
         self.hints.first_missed(target, key.hash64())
     }
 
-    /// Statistics for each node that has hints, ordered by node ID.
+    /// Statistics for each target for which hints are stored, ordered by node ID.
     pub fn hint_stats(&self) -> Vec<HintStats> {
         self.hints.stats()
     }
@@ -133,8 +136,8 @@ impl Store {
         self.hints.counts()
     }
 
-    /// The slots marked for repair, ascending: some node may have missed rows that no hint identifies. Each
-    /// comes with the timestamp of the newest such row.
+    /// The slots that are marked for repair, in ascending order. In such a slot, some node may have missed
+    /// rows for which there is no hint. Each slot is paired with the timestamp of the newest such row.
     pub fn marked_slots(&self) -> Result<Vec<(Slot, Hlc)>, StorageError> {
         hints::marks(self.engine.as_ref())
     }
@@ -151,8 +154,8 @@ impl Store {
     }
 
     /// Removes the repair marks that [`Store::marked_slots`] returned, after anti-entropy has covered their
-    /// slots. A mark that a completed commit has set again in the meantime stays. Any lost rows of the
-    /// cleared slots have been restored, so they serve reads again.
+    /// slots. A mark that a completed commit has set again in the meantime stays. A cleared slot that was
+    /// incomplete becomes complete and serves reads again, because anti-entropy has restored its lost rows.
     pub fn clear_marks(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let removal = self.hints.begin_removal();
@@ -184,8 +187,8 @@ impl Store {
     /// Deletes fallback rows after handoff: removes the rows of `key` that `record` covers (its rows, and
     /// older rows of the same cells), with their expiry index entries. Newer rows stay.
     ///
-    /// Does nothing while the key still has a hint, or in the rare case that every attempt finds a commit in
-    /// flight in its cache group. Returns whether rows were removed. May block on disk I/O.
+    /// Does nothing while the key still has a hint, or in the rare case that concurrent commits block all
+    /// [`HANDOFF_ATTEMPTS_MAX`] attempts. Returns whether rows were removed. May block on disk I/O.
     pub fn delete_fallback_rows(&self, key: KeyRef<'_>, record: &Record) -> Result<bool, StorageError> {
         self.check_poison()?;
         let find = |batch: &mut Batch| {
@@ -205,9 +208,9 @@ impl Store {
         Ok(removed == Some(true))
     }
 
-    /// Calls `find`, which may be slow, to collect deletions of rows of `key` in a batch, and `write` to
-    /// write it. Returns whether there were any. Returns `None`, and does nothing, if the key has a hint, or
-    /// if each of the `attempts` finds a commit in flight in its cache group.
+    /// Removes rows of `key` in two steps: `find`, which may be slow, adds the deletions to a batch, and
+    /// `write` writes that batch. Returns whether any rows were removed. Returns `None`, and does nothing, if
+    /// the key has a hint, or if a commit to the key's cache group is in flight at each of the `attempts`.
     pub(super) fn remove_rows(
         &self,
         key: KeyRef<'_>,
@@ -234,8 +237,9 @@ impl Store {
         result
     }
 
-    /// Spins up to `attempts` times until the key's cache group has no commit in flight. Returns `true` if an
-    /// exclusive operation on the key has begun.
+    /// Spins, at most `attempts` times, until no commit to the cache group of the key with `hash` is in
+    /// flight, and then registers a deletion or sweep of that key with the row cache. Returns whether that
+    /// succeeded.
     pub(super) fn begin_exclusive(&self, hash: u64, attempts: usize) -> bool {
         (0..attempts).any(|_| {
             let has_begun = self.cache.begin_exclusive(hash);
@@ -246,7 +250,8 @@ impl Store {
         })
     }
 
-    /// Writes deletions without syncing. If a crash restores the entries, they are removed again.
+    /// Writes `batch`, which typically holds deletions, without syncing. If a crash undoes a deletion, the
+    /// task that requested it finds the entry again and repeats the deletion.
     pub(super) fn write_removal(&self, batch: &mut Batch) -> Result<(), StorageError> {
         if batch.is_empty() {
             return Ok(());
@@ -256,7 +261,7 @@ impl Store {
 }
 
 /// Adds to `batch` the deletion of every row of `key` that satisfies `should_delete`, and of its expiry index
-/// entry. Returns the number of rows.
+/// entry. Returns the number of rows to be deleted.
 pub(super) fn delete_rows(
     engine: &dyn Engine,
     key: KeyRef<'_>,

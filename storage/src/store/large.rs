@@ -1,4 +1,5 @@
-//! Large collections: loading one into the row cache, and anti-entropy for one that stays on disk.
+//! Large collections, which have so many elements that an ordinary read does not wait for them to load. This
+//! module loads such a collection into the row cache, and serves anti-entropy for one that stays on disk.
 
 use std::cell::RefCell;
 use std::iter;
@@ -21,7 +22,7 @@ use crate::version::Version;
 /// Maximum number of keys that are remembered as large collections.
 const LARGE_KEYS_MAX: usize = 10_000;
 
-/// A page of a key's elements, together with the key's collection-wide rows.
+/// A page of a key's elements, together with the rows that apply to the whole collection, such as its expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElementsPage {
     pub record: Record,
@@ -51,7 +52,9 @@ impl Store {
         load_guard: &MutexGuard<'_, ()>,
     ) -> Result<bool, StorageError> {
         let oversized_base = self.large_keys.lock().get(&key.hash64()).copied().flatten();
-        // If the key was deleted since, this is a different collection.
+        // The collection did not fit when its register had the version `oversized_base`. Try again only if
+        // that version has changed: the key was then deleted or replaced, and the new collection may be
+        // smaller.
         if oversized_base.is_some() && oversized_base == Some(self.open_large(key)?.base()) {
             return Ok(false);
         }
@@ -77,7 +80,8 @@ impl Store {
             return found;
         };
         let record = self.cache.end_loading(key, record);
-        // If the entry is evicted, the collection may be small by the next read.
+        // Forget that the key is large: by the time its cache entry is evicted, the collection may have
+        // shrunk.
         self.large_keys.lock().remove(&key.hash64());
         Ok(Some(self.apply_visibility(key, record)))
     }
@@ -127,8 +131,8 @@ impl Store {
         Ok(name.into_inner())
     }
 
-    /// The bucket digests of the elements of `key`, from which another replica can tell which differ. Reads
-    /// all elements, in bounded memory.
+    /// Hashes the elements of `key` into buckets, and returns one digest per bucket. Another replica compares
+    /// these digests with its own to find the buckets that differ. Reads all elements, in bounded memory.
     pub fn bucket_digests(&self, key: KeyRef<'_>) -> Result<BucketDigests, StorageError> {
         let (_salvage_guard, mut bucket_digests) = (self.salvage_lock.read(), BucketDigestsBuilder::new());
         self.open_large(key)?.scan(Strings::None, ElementId::FIRST, |id, version, content| {
@@ -139,8 +143,8 @@ impl Store {
     }
 
     /// The elements of `key` in the buckets that `diff` lists, from ID `from` on, up to about `bytes_max`
-    /// bytes of memory. Always makes progress. The chunks of a string stay on one page. May block on disk
-    /// I/O.
+    /// bytes of memory. A page takes at least one element, however long. If the key is a string that is
+    /// stored as elements (*chunks*), all of them are returned on one page. May block on disk I/O.
     pub fn elements_page(
         &self,
         key: KeyRef<'_>,
@@ -161,7 +165,8 @@ impl Store {
             bytes += row_bytes(content);
             ElementAction::Keep
         })?;
-        // Do not send a dead key. One page cannot tell whether the whole key is dead, so check its summary.
+        // Omit a key that is dead (deleted or expired as of the GC watermark). One page does not show whether
+        // the whole key is dead, so confirm that with a summary of all its elements.
         let (record, hidden) = (assembler.into_record(), self.gc_watermarks.for_slot(key.slot()).hidden);
         if record.is_dead_at(hidden) && reader.summary(|_, _| false)?.into_record().is_dead_at(hidden) {
             return Ok(ElementsPage { record: record.apply_gc_watermark(hidden), next: None });

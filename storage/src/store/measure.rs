@@ -12,21 +12,22 @@ use crate::slots::{SlotRun, SlotSet};
 use crate::tree::PrefixRange;
 use crate::version::{UnixMillis, Version};
 
-/// Overhead of a key, in addition to its name and its record.
+/// Bytes that are counted for each key, in addition to the size of its name and its record.
 const KEY_OVERHEAD_BYTES: usize = 8;
 
 /// A request to measure one page of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeasureRequest {
-    /// The position prefix at which the page begins.
+    /// The position prefix (the top 32 bits of a ring position) at which the page begins.
     pub from: u64,
-    /// The page ends at a prefix boundary after this many keys, including dead ones.
+    /// Once this many keys were scanned, including deleted and expired ones, the page ends at the next change
+    /// of prefix.
     pub keys: usize,
     /// Keys that have expired at this time are not counted.
     pub now: UnixMillis,
     /// The slots whose size is also reported separately.
     pub selected: SlotSet,
-    /// Whether to return the keys of those slots as samples, and skip all other slots.
+    /// Whether to scan only the `selected` slots, and return their keys as eviction candidates.
     pub with_samples: bool,
 }
 
@@ -52,15 +53,16 @@ pub struct EvictionSample {
     pub version: Version,
     pub bytes: u64,
     pub expiry: Option<UnixMillis>,
-    /// The time of its last write or [known](AccessStats) read.
+    /// The time of its last write, or of its last read that [`AccessStats`] has recorded, whichever is later.
     pub used_at: UnixMillis,
     /// Its recent read count.
     pub reads: u16,
 }
 
 impl Store {
-    /// Measures a page of live keys. Also removes the elements of any deleted collection that it finds,
-    /// because compaction does not, and tombstone GC runs late. May block; calls must not overlap.
+    /// Measures a page of live keys. Also removes the elements of any deleted collection that it finds.
+    /// Otherwise they would occupy the disk until tombstone GC runs, much later, because compaction does not
+    /// drop them. May block; calls must not overlap.
     pub fn measure(&self, request: &MeasureRequest) -> Result<MeasuredPage, StorageError> {
         let (mut page, mut keys_left) = (MeasuredPage::default(), request.keys);
         let runs = if request.with_samples { request.selected.runs() } else { SlotSet::all().runs() };

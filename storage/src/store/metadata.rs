@@ -1,4 +1,5 @@
-//! Small metadata records: the callers' records, by name, and the store's clock mark.
+//! Small metadata records: those that the store's callers save under names of their choice, and the store's
+//! own *clock mark*, a persisted upper bound on all row timestamps.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -15,14 +16,14 @@ use crate::version::{Hlc, UnixMillis};
 pub(super) const META_CLOCK_MARK: &str = "storage.clock_mark";
 /// Prefix of the callers' record names, so that they cannot collide with the store's own.
 const META_USER_PREFIX: &str = "user.";
-/// Sorts after all names with that prefix.
+/// The end of the range of the callers' record names: it sorts after all names with [`META_USER_PREFIX`].
 const META_USER_END: &str = "user/";
 
 /// The name of the record that is written to probe for free space.
 const PROBE_NAME: &str = "room";
 
-/// How far the clock mark is set ahead of the row that raises it. Commits therefore need to persist it only
-/// once in this interval.
+/// How far the clock mark is set ahead of the timestamp that raises it. Because of this lead, commits need to
+/// write the mark only once per interval of this length.
 const CLOCK_MARK_LEAD_MS: u64 = 400;
 
 impl Store {
@@ -37,8 +38,8 @@ impl Store {
     /// Writes the metadata record `name` and syncs it. For small data, such as the node's identity, topology
     /// and clock.
     ///
-    /// If the disk is too full even for that, the record is kept in memory until space is available, so that
-    /// the node can start and serve reads.
+    /// If the disk has no space even for this record, the record is kept in memory until space is available,
+    /// so that the node can start and serve reads.
     pub fn meta_put(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
         let mut pending = self.pending_meta.lock();
         pending.insert(name.into(), bytes.into());
@@ -85,8 +86,9 @@ impl Store {
         self.sync()
     }
 
-    /// Writes metadata records without syncing. [`Store::sync`] makes them durable in a separate step, so
-    /// that no commit waits for the sync, either on a lock of the caller's or inside the engine.
+    /// Writes metadata records without syncing. The caller makes them durable afterwards with
+    /// [`Store::sync`]. If the write itself synced, concurrent commits would have to wait for the disk,
+    /// either on a lock that the caller holds or inside the engine.
     pub(super) fn write_meta(&self, batch: &mut Batch) -> Result<(), StorageError> {
         self.check_poison()?;
         self.engine.write(batch.encoded(), false).map_err(|error| self.handle_write_error(&error))
@@ -98,16 +100,16 @@ impl Store {
         self.engine.make_writable()?;
         self.write_rejected_rows()?;
         let mut pending = self.pending_meta.lock();
-        // Write at least one record, as a probe.
+        // Write at least one record, to find out whether the disk accepts writes again.
         pending.entry(PROBE_NAME.into()).or_default();
         self.write_user_meta(&pending)?;
         pending.clear();
         Ok(())
     }
 
-    /// Raises the clock mark to at least `hlc`, as durably as a commit. For timestamps that this node assigns
-    /// to rows stored elsewhere. Writes only if the mark is behind, which happens at most a few times per
-    /// second.
+    /// Raises the clock mark to at least `hlc`, with the same durability as a commit. This is for the
+    /// timestamps that this node, as a coordinator, assigns to rows that only other nodes store. Writes only
+    /// if the mark is behind, which happens at most a few times per second.
     pub fn persist_clock(&self, hlc: Hlc) -> Result<(), StorageError> {
         if hlc <= self.clock_mark() {
             return Ok(());
@@ -117,7 +119,7 @@ impl Store {
     }
 
     /// The clock mark: a persisted upper bound on all row timestamps, less than half a second ahead of the
-    /// newest. A node that assigns only later timestamps never repeats a version, regardless of its wall
+    /// newest one. A node that assigns only later timestamps never repeats a version, regardless of its wall
     /// clock.
     pub fn clock_mark(&self) -> Hlc {
         Hlc(self.clock_mark.load(Ordering::Acquire))
@@ -126,15 +128,15 @@ impl Store {
     /// How long a process that has opened this store at `now` must wait before it contacts its peers: at most
     /// 400 ms.
     ///
-    /// Its hybrid logical clock resumes from the [clock mark](Store::clock_mark), which may still be in the
-    /// future. That lead would spread through the cluster and add to the clock skew, until healthy nodes
-    /// reject each other's messages. CockroachDB waits at startup for a similar reason.
+    /// The process's hybrid logical clock resumes from the [clock mark](Store::clock_mark), which may still
+    /// be in the future. That lead would spread through the cluster and add to the clock skew, until healthy
+    /// nodes reject each other's messages. CockroachDB waits at startup for a similar reason.
     pub fn startup_delay(&self, now: UnixMillis) -> Duration {
         Duration::from_millis(self.clock_mark().millis().saturating_sub(now.0).min(CLOCK_MARK_LEAD_MS))
     }
 
-    /// Moves the clock mark ahead of `hlc` if it is behind. Later writes follow it in the log, so no row can
-    /// survive a crash without the mark that covers it.
+    /// If the clock mark is behind `hlc`, moves it ahead of `hlc`. The mark enters the write-ahead log before
+    /// the rows that are written afterwards, so if such a row survives a crash, so does the mark.
     pub(super) fn raise_clock_mark(&self, hlc: Hlc) -> Result<(), StorageError> {
         let _exclusive = self.meta_lock.lock();
         if hlc <= self.clock_mark() {

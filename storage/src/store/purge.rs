@@ -1,4 +1,8 @@
-//! The store's part of tombstone GC: GC watermarks, hiding dead keys, and removing their rows.
+//! The store's part of tombstone GC: GC watermarks, hiding dead keys, and removing (*purging*) their rows.
+//!
+//! A key is *dead* at a watermark if it was deleted or had expired by then. A slot's watermark advances in
+//! three phases, each with its own timestamp: `hidden`, `counted` and `purged`. [`crate::purge`] explains
+//! them.
 
 use super::Store;
 use super::hints::{PASS_ATTEMPTS_MAX, delete_rows};
@@ -28,7 +32,8 @@ pub struct PurgeStep {
     pub rows: usize,
     /// Number of keys skipped because they were being written or have hints.
     pub busy: usize,
-    /// The prefix at which to continue; `None` when the slot is done.
+    /// The position prefix (the top 32 bits of a ring position) at which to continue; `None` when the slot is
+    /// done.
     pub next: Option<u64>,
 }
 
@@ -38,15 +43,15 @@ impl Store {
         self.gc_watermarks.for_slot(slot)
     }
 
-    /// Raises the GC watermarks of slots. On return they are durable and apply to every read. No phase ever
-    /// decreases or passes the preceding phase. Slots whose `hidden` phase advanced have their Merkle trees
-    /// rehashed.
+    /// Raises the GC watermarks of slots. On return they are durable and apply to every read. The timestamp
+    /// of a phase never decreases, and never exceeds that of the preceding phase. If a slot's `hidden`
+    /// timestamp advances, its Merkle tree will be rehashed.
     pub fn raise_gc_watermarks(&self, raised: &[(Slot, GcWatermark)]) -> Result<(), StorageError> {
         self.put_gc_watermarks(raised)?;
         self.sync()
     }
 
-    /// Installs the watermarks without syncing.
+    /// Writes and applies the watermarks, without syncing.
     fn put_gc_watermarks(&self, raised: &[(Slot, GcWatermark)]) -> Result<(), StorageError> {
         let _exclusive = self.meta_lock.lock();
         let mut batch = Batch::default();
@@ -60,7 +65,7 @@ impl Store {
         })
     }
 
-    /// Hides the parts of `record` that are dead at the GC watermark of the key's slot.
+    /// Hides the rows of `record` that are dead at the GC watermark of the key's slot.
     pub(super) fn hide_dead(&self, key: KeyRef<'_>, record: Record) -> Record {
         // Fast path: most reads are of live keys, and need no watermark.
         if !record.may_be_dead() {
@@ -68,8 +73,9 @@ impl Store {
         }
         let watermark = self.gc_watermarks.for_slot(key.slot());
         let visible = record.apply_gc_watermark(watermark.hidden);
-        // Return a purge marker until all replicas hide the key, so that an increment does not treat it as
-        // new.
+        // For a dead key, `visible` is a *purge marker*: an empty record that counts as expired. Return it
+        // until all replicas hide the key, so that an increment writes a new register for its counter. A
+        // replica that still sees the tombstone would discard a counter without one.
         if visible.is_purge_marker() && record.is_dead_at(watermark.counted) {
             Record::ABSENT
         } else {
@@ -78,9 +84,9 @@ impl Store {
     }
 
     /// Runs tombstone GC on about `keys_max` keys of `slot`, from the prefix `from` on (the slot's first if
-    /// `None`). Removes all rows of a key that is dead at the GC watermark, in one batch, and superseded
-    /// counter and sibling cells. To continue, call it with [`PurgeStep::next`]. May block; calls must not
-    /// overlap.
+    /// `None`). Removes all rows of each key that is dead at the GC watermark, in one batch per key. Also
+    /// removes the superseded counter and sibling cells of live keys. To continue, call it with
+    /// [`PurgeStep::next`]. May block; calls must not overlap.
     pub fn purge(&self, slot: Slot, from: Option<u64>, keys_max: usize) -> Result<PurgeStep, StorageError> {
         self.check_poison()?;
         let watermark = self.gc_watermarks.for_slot(slot).purged;
@@ -111,11 +117,12 @@ impl Store {
         Ok(step)
     }
 
-    /// Runs tombstone GC on `slots` in order, each from its prefix on, until about `keys_max` keys were
-    /// scanned. Returns one result per slot reached. May block; calls must not overlap.
+    /// Runs tombstone GC on `slots` in order, each from the prefix that is paired with it, until about
+    /// `keys_max` keys were scanned. Returns one result per slot reached. May block; calls must not overlap.
     ///
     /// # Errors
-    /// As [`Store::purge`], for the first slot. An error in a later slot only ends the step.
+    /// The same as [`Store::purge`], if the first slot fails. If a later slot fails, the results of the
+    /// earlier slots are returned instead of the error.
     pub fn purge_slots(
         &self,
         slots: &[(Slot, Option<u64>)],
@@ -166,8 +173,9 @@ impl Store {
         Ok(())
     }
 
-    /// Removes one batch of the elements of `key` that its register, of version `base`, supersedes. Needs no
-    /// GC watermark, because the register stays.
+    /// Removes up to [`BATCH_ROWS_MAX`] element rows of `key` that are superseded by its register, whose
+    /// version is `base`. This need not wait for the GC watermark, because the register stays, and hides any
+    /// old element that arrives again.
     pub(super) fn remove_superseded_elements(
         &self,
         key: KeyRef<'_>,
@@ -181,8 +189,8 @@ impl Store {
         self.remove_rows(key, PASS_ATTEMPTS_MAX, find, |batch| self.write_removal(batch)).map(drop)
     }
 
-    /// Adds to `batch` the deletion of the rows of `key` that are dead or superseded at `watermark`. No row
-    /// of the key may be in flight.
+    /// Adds to `batch` the deletion of the rows of `key` that are dead or superseded at `watermark`. Must not
+    /// be called while a commit to the key is in flight.
     fn find_purgeable(
         &self,
         key: KeyRef<'_>,
@@ -217,7 +225,7 @@ impl Store {
 struct Purgeable {
     /// Whether the whole key is dead.
     is_dead: bool,
-    /// Whether more rows may remain than fit in one batch.
+    /// Whether the batch is full, so that more removable rows may remain.
     has_more: bool,
     rows: usize,
 }
@@ -236,14 +244,18 @@ fn has_purgeable(record: &Record, (sibling_cells, elements): (usize, usize), wat
         || record.counters().any(|cell| cell.base < base && cell.version.hlc <= watermark)
 }
 
-/// Whether the rest of the key's `record` supersedes `row`: a counter based on an older register, or siblings
-/// that newer cells have replaced or descend from. (The owner of such a cell assigns its next row a version
-/// above any GC watermark, and derives the row from the superseding cells.)
+/// Whether `row` is obsolete, given the key's `record`. That applies to a counter cell that is based on an
+/// older register, to a sibling cell whose values newer cells have replaced or descend from, and to an
+/// element that is deleted, trimmed or older than the register.
+///
+/// It is safe to remove a counter or sibling cell although its actor may write it again: that next row gets a
+/// version above any GC watermark, and is derived from the cells that superseded this one.
 fn is_superseded(row: &Row<'_>, record: &Record) -> bool {
     match (row.cell, row.body) {
         (Cell::Counter { .. }, Body::Counter { base, .. }) => base < record.base(),
         (Cell::Siblings { actor }, _) => !record.has_sibling_cell_of(actor),
-        // No replica has an older row that a tombstone must still suppress.
+        // An element's tombstone is obsolete too. The caller removes only rows up to the GC watermark, so no
+        // replica still has an older row that the tombstone must suppress.
         (Cell::Element { id }, body) => {
             let is_trimmed = |elements: &Elements| elements.is_trimmed(id, row.version, body.bytes());
             row.version <= record.base()

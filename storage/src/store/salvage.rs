@@ -1,5 +1,5 @@
-//! The store's part of salvage, and incomplete slots, which serve no reads or key counts until anti-entropy
-//! has restored them.
+//! The store's part of salvage, and the tracking of incomplete slots. Reads and key counts of an incomplete
+//! slot fail until anti-entropy has restored its rows.
 
 use super::Store;
 use crate::batch::Batch;
@@ -24,7 +24,7 @@ impl Store {
         }
     }
 
-    /// Whether `slot` is complete: this node has not lost any row of it that it acknowledged. See
+    /// Whether `slot` is complete: this node still has every row that it has acknowledged for the slot. See
     /// [`Store::mark_incomplete`].
     pub fn is_complete(&self, slot: Slot) -> bool {
         self.incomplete.check(std::iter::once(slot)).is_ok()
@@ -49,7 +49,8 @@ impl Store {
                 .for_each(|run| lost.union_with(&SlotSet::of(&[run])));
             let incomplete = if has_replicas { lost.clone() } else { SlotSet::default() };
             let _exclusive = self.salvage_lock.write();
-            // Superseded rows may reappear.
+            // Where the copy lacks a lost row, an older row may become visible again, which changes the
+            // counts.
             self.invalidate_key_counts();
             self.write_incomplete(&incomplete, &SlotSet::all(), replace)
         })?;
@@ -72,7 +73,8 @@ impl Store {
         stale: &SlotSet,
         write: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        // Lock out `clear_marks`, whose caller listed the repair marks before this change.
+        // Keep `clear_marks` from running concurrently. Its caller listed the repair marks before this
+        // change, so it must not declare these slots complete.
         let _removal = self.hints.begin_removal();
         let current = self.incomplete.all();
         let mut incomplete = SlotSet::clone(&current);
@@ -88,7 +90,8 @@ impl Store {
             batch.mark_for_repair(slot, if is_unchanged { Hlc(hlc.0 + 1) } else { hlc });
         }
         self.tree.make_stale(&stale.iter().collect::<Vec<_>>(), batch, |batch| {
-            // Must happen before any row disappears.
+            // Make reads of the slots fail before calling `write`, because in a salvage that call switches to
+            // the copy that lacks the lost rows.
             self.incomplete.install(incomplete);
             write(batch).inspect_err(|_| self.incomplete.install(SlotSet::clone(&current)))
         })
@@ -148,8 +151,8 @@ mod tests {
         assert!(store.scan(None, 0, 1 << 32, 10, 1_000, true).is_err());
         assert!(store.count_keys(&SlotSet::all(), UnixMillis(0)).is_err());
         let marks = store.marked_slots().unwrap();
-        // The slot is declared incomplete again before its marks are cleared, so the earlier listing must not
-        // clear them.
+        // The slot is declared incomplete again after `marks` was listed, so clearing `marks` must leave it
+        // incomplete.
         store.mark_incomplete(&slots).unwrap();
         store.clear_marks(&marks).unwrap();
         assert!(store.read(a).is_err());

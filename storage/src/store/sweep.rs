@@ -1,23 +1,26 @@
 //! The expiry sweeper: turns expired rows into tombstones of the same version, which frees their values.
 //!
-//! The expiry index has one entry per row that was written with an expiry, in time order, so a pass touches
-//! only rows that are due. Each entry is deleted in the batch that handles it:
+//! The expiry index has one entry per row that was written with an expiry, in time order, so a pass over the
+//! index touches only rows that are *due*: their expiry time has passed. Each entry is deleted in the batch
+//! that handles it. What else the batch does depends on the entry's row:
 //!
 //! - The row is the newest of its cell: a tombstone with the same version and expiry overwrites it, under the
 //!   same row key. Each replica does this independently and produces the same bytes.
 //! - The row holds siblings: the expired ones lose their values, and the row is otherwise unchanged. It gets
 //!   a new entry for the next sibling to expire.
 //! - The row is superseded or no longer exists: nothing else to do.
-//! - The row is already swept (its value was redelivered and swept in between): nothing else to do.
+//! - The row is already swept: nothing else to do. This can happen if another replica has sent its swept copy
+//!   of the row.
 //!
 //! An expired collection is not swept, because another replica may have extended its expiry. Its entry stays,
-//! and the key is reported ([`SweepStep::expired`]) so that the caller can have the key's primary delete it,
-//! which supersedes its expiry row. The same applies to the elements of an expired string.
+//! and the key is reported in [`SweepStep::expired`]. The caller then asks the key's primary to delete it,
+//! and that deletion supersedes the row that holds the collection's expiry. An expired string is reported in
+//! the same way if some of its data is stored as elements (chunks or a HyperLogLog sketch).
 //!
-//! A batch that writes an expiring value also writes its entry. So however deliveries and sweeps interleave,
-//! every such value in the engine has an entry and will be swept. Readers cannot distinguish the tombstone
-//! from the expired value, and neither can digests, which cover only versions. Sweeps need not be durable:
-//! one that is lost in a crash is repeated.
+//! A batch that writes an expiring value also writes its entry. So in whatever order commits and sweeps
+//! happen, every such value in the engine has an entry and will be swept. Readers cannot distinguish the
+//! tombstone from the expired value, and neither can digests, which cover only versions. Sweeps need not be
+//! durable: one that is lost in a crash is repeated.
 
 use std::collections::BTreeSet;
 
@@ -56,9 +59,10 @@ pub struct SweepStep {
     pub bytes_freed: u64,
     /// Number of entries left for the next pass, because their keys were being written.
     pub busy: usize,
-    /// Expired collections that still exist, and swept strings that still have elements.
+    /// The database and name of each key that its primary must delete: expired collections that still exist,
+    /// and swept strings that still have elements.
     pub expired: Vec<(u8, Vec<u8>)>,
-    /// The expiry time of the first entry.
+    /// The earliest expiry time among the due entries.
     pub oldest: Option<UnixMillis>,
     /// Where to continue; `None` when the pass has no more due entries.
     pub next: Option<SweepPass>,
@@ -68,8 +72,8 @@ impl Store {
     /// Sweeps the next `limit` entries of the expiry index that are due at `now`, in one batch. May block;
     /// calls must not overlap.
     ///
-    /// `now` should lag the wall clock by the maximum clock skew, because a reader with a slow clock may
-    /// still see an unswept value.
+    /// `now` should lag the wall clock by the maximum clock skew, because a reader with a slow clock
+    /// considers the value unexpired for that long, and must still be able to read it.
     pub fn sweep(&self, pass: SweepPass, now: UnixMillis, limit: usize) -> Result<SweepStep, StorageError> {
         self.check_poison()?;
         let (due, after) = expiry::due_entries(self.engine.as_ref(), pass.after, now, limit)?;
@@ -91,7 +95,7 @@ impl Store {
         let mut transitions = Vec::new();
         for (due, result) in acquired.into_iter().zip(results) {
             if swept.is_err() {
-                // The engine's state is now unknown.
+                // It is unknown whether the engine has the swept row, so drop the key from the cache.
                 let key = KeyRef::new(due.db, &due.key);
                 self.cache.remove(key.hash64(), key);
                 continue;
@@ -132,8 +136,9 @@ impl Store {
         Ok(expired)
     }
 
-    /// Returns the entries of `due` whose cache group could be acquired exclusively, so that no rows of their
-    /// keys are being removed concurrently.
+    /// Registers the sweep of each entry of `due` with the row cache, and returns the entries for which that
+    /// succeeded. The cache hashes keys into *groups*, and a sweep can *acquire* a group only while no other
+    /// write to it is in flight. This ensures that no rows of the swept keys are being removed concurrently.
     fn begin_sweeping<'a>(&self, due: &'a [DueEntry]) -> Vec<&'a DueEntry> {
         let mut held_groups = BTreeSet::new();
         let try_acquire = |due: &&DueEntry| {
@@ -152,8 +157,8 @@ impl Store {
         due.iter().filter(try_acquire).collect()
     }
 
-    /// Ends the sweep of `due` in the cache. Returns whether its row was the newest, as far as the cache
-    /// knows.
+    /// Tells the row cache that the sweep of `entry` has ended. Returns whether the entry's row was the key's
+    /// newest, as far as the cache knows.
     fn end_sweeping(&self, entry: &DueEntry) -> bool {
         let key = KeyRef::new(entry.db, &entry.key);
         if entry.cell == Cell::Register {
@@ -166,7 +171,8 @@ impl Store {
         true
     }
 
-    /// Sweeps the rows of `acquired`. Returns the result for each.
+    /// Sweeps the rows of the `acquired` entries. Returns one result per entry, which is `None` if there was
+    /// nothing to sweep.
     fn sweep_acquired(
         &self,
         acquired: &[&DueEntry],
@@ -188,7 +194,7 @@ impl Store {
         Ok(swept)
     }
 
-    /// Adds the swept form of the row of `due` to `batch`, if that row is the newest of its cell and has an
+    /// Adds the swept form of the row of `entry` to `batch`, if that row is the newest of its cell and has an
     /// unswept value that has expired at `now`.
     fn sweep_row(
         &self,
@@ -201,7 +207,7 @@ impl Store {
         let mut start = Vec::new();
         put_key(&mut start, key);
         let (mut swept, mut has_siblings, mut has_elements) = (None, false, false);
-        // Whether the key's expiry was changed after this row.
+        // Whether a newer row has changed the key's expiry since the row of `entry` was written.
         let mut is_expiry_changed = false;
         self.engine.walk_key(&start, Tier::Disk, &mut |row_key, row_value| {
             let decoded_key = decode_row_key(row_key)?;
@@ -239,7 +245,7 @@ impl Store {
                 after: EffectiveExpiry::ABSENT,
             });
             swept = freed.map(|freed| SweptRow { freed, transition, has_elements });
-            // The row's parts follow.
+            // A long string is stored in separate parts after its row. Continue to them, to delete them too.
             Ok(if value.parts_bytes > 0 { Advance::NextCell } else { Advance::Stop })
         })?;
         Ok(swept)
@@ -253,7 +259,8 @@ struct SweptRow {
     freed: u64,
     /// Whether the row was a string that also has elements.
     has_elements: bool,
-    /// The change in the key's effective expiry, if this is its newest row.
+    /// The change in the time at which the key ceases to exist, for the key counts. It applies only if the
+    /// swept row is the key's newest.
     transition: ExpiryTransition,
 }
 

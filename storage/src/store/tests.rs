@@ -1,4 +1,5 @@
-//! Tests of poisoning, durability, the clock mark and flush versions, on a simulated disk.
+//! Tests, on a simulated disk, of poisoning (after an I/O error, the store rejects all writes), durability,
+//! flush versions, and the clock mark (the persisted upper bound on all row timestamps).
 
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -63,7 +64,8 @@ fn failed_fsync_of_a_commit_poisons_the_store() {
     assert!(store.poisoned().is_some());
 }
 
-/// Simulation seed 2489 with three nodes.
+/// A regression test for a bug that the simulation found (seed 2489, three nodes). A node's *own cells* are
+/// the counter and sibling cells that only it writes.
 #[test]
 fn own_cells_are_not_accepted_until_a_rejected_row_is_stored() {
     let disk = MemoryDisk::new();
@@ -79,7 +81,8 @@ fn own_cells_are_not_accepted_until_a_rejected_row_is_stored() {
     assert!(store.accepts_own_cells());
 }
 
-/// Rejected rows are not stored and do not block the cache, and writes resume without reopening the store.
+/// Reads do not see a rejected row, and the row cache does not keep treating it as in flight. Writes resume
+/// without reopening the store.
 #[test]
 fn a_full_disk_rejects_writes_until_space_is_free() {
     let disk = MemoryDisk::new();
@@ -101,7 +104,8 @@ fn a_full_disk_rejects_writes_until_space_is_free() {
     assert_eq!(store.read(KeyRef::new(0, b"a")).unwrap().base().hlc, Hlc(1));
     assert_eq!(store.meta_get("start").unwrap().as_deref(), Some(&b"2"[..]));
 
-    // Within the reserve the store reports that it is full, but accepts deletions, which free space.
+    // With less free space than the reserve (1,000 bytes), the store reports that it is full, but accepts
+    // deletions, which free space.
     disk.set_free_bytes(Some(500));
     store.maintain(1_000);
     assert!(store.is_full());
@@ -114,8 +118,9 @@ fn a_full_disk_rejects_writes_until_space_is_free() {
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     assert_eq!(store.read(KeyRef::new(0, b"a")).unwrap().base().hlc, Hlc(3));
     assert_eq!(store.meta_get("start").unwrap().as_deref(), Some(&b"2"[..]));
-    // Other replicas may have this row of a cell that only this node writes, so the node must not continue
-    // from an older one. The other actor's row was reported as not stored, and stays unstored.
+    // The rejected counter row of this node's actor (timestamp 2) was written later. Other replicas may have
+    // it, so the node must not derive the cell's next row from an older one. The other actor's row (timestamp
+    // 3) was reported as not stored, and was never written.
     assert_eq!(store.read(KeyRef::new(0, b"c")).unwrap().newest_version().hlc, Hlc(2));
 }
 
@@ -133,7 +138,8 @@ fn a_crash_loses_only_unsynced_writes() {
     assert!(store.read(KeyRef::new(0, b"b")).unwrap().is_absent());
 }
 
-/// Other operations on the store run on other threads, and workers must not wait for their disk I/O.
+/// Workers commit rows, while background operations on the store run on other threads. A commit must not wait
+/// for the disk I/O of those operations.
 #[test]
 fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
     let watermark = GcWatermark { hidden: Hlc(5), counted: Hlc(5), purged: Hlc(5) };
@@ -196,7 +202,8 @@ fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
         disk.set_hanging(false);
         operation_thread.join().unwrap();
         assert_eq!(result, Ok(Ok(())), "{name}: blocked a commit");
-        // Concurrently committed entries are not removed along with the earlier ones.
+        // The operation has not removed the hint, the repair mark or the row that were committed while it
+        // ran.
         assert_eq!(store.hints_page(7, None, 9).unwrap().len(), 1, "{name}");
         assert_eq!(store.marked_slots().unwrap(), [(slot, Hlc(1 << 40))], "{name}");
         assert_eq!(store.read(KeyRef::new(0, b"a")).unwrap().base().hlc, Hlc(1 << 40), "{name}");

@@ -1,5 +1,9 @@
 //! The store's part of the Merkle trees: range digests, rehashing dirty segments, and the pages that
 //! anti-entropy reads.
+//!
+//! A *segment* is a sixteenth of a slot. It is *dirty* if it has changed since it was last hashed. A *stale*
+//! slot must be rehashed entirely. A key's *prefix* is the top 32 bits of its ring position. [`crate::tree`]
+//! describes the design.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -17,7 +21,8 @@ use crate::tree::marks::{SEGMENTS_PER_SLOT, SegmentMask, decode_mark, slot_and_b
 use crate::tree::{KeyStates, PrefixRange, RangeDigest, RecordPage, TreeStats, put_stale};
 use crate::visibility::Visibility;
 
-/// Approximate number of segments hashed per step. Each step ends one commit generation and writes one batch.
+/// Approximate number of segments hashed per step. Each step waits for the commits in flight (see
+/// [`crate::tree::marks`]) and writes one batch.
 const STEP_SEGMENTS_MAX: usize = 1_024;
 /// Approximate number of keys hashed per step, so that other digest requests do not wait long.
 const STEP_KEYS_MAX: u64 = 100_000;
@@ -55,16 +60,16 @@ impl Store {
         ranges.iter().map(|range| self.digest_of(*range)).collect()
     }
 
-    /// The state of each key of `range`, in ring order. A page ends at a prefix boundary once `keys_max` keys
-    /// were scanned. Always makes progress. May block on disk I/O.
+    /// A page of the states of the keys of `range`, in ring order. Once `keys_max` keys were scanned, the
+    /// page ends at the next change of prefix, so it covers at least one prefix. May block on disk I/O.
     pub fn key_states(&self, range: PrefixRange, keys_max: usize) -> Result<KeyStates, StorageError> {
         let _salvage_guard = self.salvage_lock.read();
         hashing::states(self.engine.as_ref(), &self.visibility(), range, keys_max)
     }
 
     /// The records of the keys of `range` whose [`hash64`](crate::KeyRef::hash64) is in `hashes`, which must
-    /// be sorted. A page ends at a prefix boundary once its keys and records take `bytes_max` bytes. Always
-    /// makes progress. May block on disk I/O.
+    /// be sorted. Returns one page: once its keys and records take `bytes_max` bytes, the page ends at the
+    /// next change of prefix, so it covers at least one prefix. May block on disk I/O.
     pub fn records_of(
         &self,
         range: PrefixRange,
@@ -76,8 +81,8 @@ impl Store {
     }
 
     /// Rehashes up to `segments` dirty segments, rounded up to the end of a slot, continuing around the ring
-    /// from the previous call. Returns the number left. May block on disk I/O. For tests, benchmarks and
-    /// maintenance: a node otherwise hashes [on demand](Store::range_digests).
+    /// from the previous call. Returns the number of segments that are still dirty. May block on disk I/O.
+    /// For tests, benchmarks and maintenance: a node otherwise hashes [on demand](Store::range_digests).
     pub fn refresh_tree(&self, segments: usize) -> Result<usize, StorageError> {
         let mut remaining = segments;
         while remaining > 0 {
@@ -148,8 +153,8 @@ impl Store {
         self.tree.root(slot).digest.keys * u64::from(mask.count_ones()) / u64::from(SEGMENTS_PER_SLOT)
     }
 
-    /// The next dirty segments around the ring, in whole slots, until `segments_max` or the key limit of a
-    /// step is reached.
+    /// The dirty segments of the next slots around the ring. Adds one slot at a time, until the step has
+    /// `segments_max` segments or about [`STEP_KEYS_MAX`] keys.
     fn next_step(&self, segments_max: usize) -> Vec<(Slot, SegmentMask)> {
         let start = self.tree.next_slot.load(Ordering::Relaxed);
         let stale = self.tree.stale.lock();
@@ -190,7 +195,7 @@ impl Store {
         result.map(|_| ())
     }
 
-    /// Hashes segments that were taken from the dirty set.
+    /// Hashes `segments`, which the caller has already removed from the in-memory set of dirty segments.
     fn hash_segments(&self, segments: &[(Slot, SegmentMask)]) -> Result<HashedSegments, StorageError> {
         let mut hashed = HashedSegments {
             visibility: self.visibility(),
@@ -241,7 +246,7 @@ impl Store {
         {
             return Ok(leaves);
         }
-        // Every prefix that has keys: at most 2^18 of them.
+        // One digest for each prefix that has keys. A slot has 2^18 prefixes, which bounds this vector.
         let mut prefixes: Vec<(u32, RangeDigest)> = Vec::new();
         let whole = PrefixRange::of_slot(slot);
         hashing::for_each_hash(self.engine.as_ref(), visibility, whole, |prefix, hash| {
@@ -294,7 +299,8 @@ impl Store {
         Leaves::decode(root, stored.as_deref())
     }
 
-    /// Adds the deletion of the dirty marks of `segments`, up to `ended_generation`.
+    /// Adds to `batch` the deletion of those dirty marks of `segments` that were written by commits of
+    /// `ended_generation` or earlier.
     fn delete_marks(
         &self,
         segments: &[(Slot, SegmentMask)],
@@ -356,7 +362,8 @@ impl Store {
     }
 }
 
-/// Adds the entries of a slot's tree to `batch`, or their deletion if it is empty.
+/// Adds the root and the leaves of a slot's tree to `batch`, or deletes them if the tree is empty. Returns
+/// the root.
 fn put_slot(batch: &mut Batch, slot: Slot, leaves: &Leaves) -> Root {
     let (root, leaves) = leaves.encode();
     let (root_key, leaves_key) = (root_key(slot), leaves_key(slot));
@@ -376,7 +383,7 @@ fn put_slot(batch: &mut Batch, slot: Slot, leaves: &Leaves) -> Root {
     root
 }
 
-/// The segments of a slot that overlap the offsets `from..end`.
+/// The segments of a slot that overlap `from..end`, a range of offsets from the slot's first prefix.
 fn overlapping_segments(from: u32, end: u32) -> SegmentMask {
     let width = (1u32 << DEPTH_MAX) / SEGMENTS_PER_SLOT;
     (from / width..end.div_ceil(width)).fold(0, |mask, segment| mask | 1 << segment)

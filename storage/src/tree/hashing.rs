@@ -9,7 +9,9 @@ use crate::tree::{KeyState, KeyStates, PrefixRange, RangeDigest, RecordPage};
 use crate::version::UnixMillis;
 use crate::visibility::Visibility;
 
-/// A collection is large if its elements take more bytes than this, or if it has many elements.
+/// Anti-entropy treats a collection as large, and sends only the elements that differ, if its elements take
+/// more bytes than this. It does the same if their number exceeds the store's threshold for large
+/// collections.
 const LARGE_BYTES: usize = 64 << 10;
 
 impl Visibility {
@@ -25,7 +27,8 @@ impl Visibility {
     }
 }
 
-/// Visits the prefix and hash of every key of `range` that has a state, in order.
+/// Calls `visit` with the position prefix (the top 32 bits of the ring position) and the Merkle hash of each
+/// key of `range`, in ring order. Skips keys that are equivalent to an absent key.
 pub(crate) fn for_each_hash(
     engine: &dyn Engine,
     visibility: &Visibility,
@@ -54,8 +57,8 @@ pub(crate) fn digest_of(
     Ok(total)
 }
 
-/// One page of the key states of `range`. It ends at a prefix boundary once `keys_max` keys were scanned,
-/// including those without a state.
+/// One page of the key states of `range`. Once `keys_max` keys were scanned, including those without a state,
+/// the page ends at the next change of prefix.
 pub(crate) fn states(
     engine: &dyn Engine,
     visibility: &Visibility,
@@ -75,8 +78,8 @@ pub(crate) fn states(
     Ok(KeyStates { states, next })
 }
 
-/// One page of the records of the keys of `range` whose hash is in the sorted `hashes`. It ends at a prefix
-/// boundary once they take `bytes_max` bytes.
+/// One page of the records of the keys of `range` whose hash is in the sorted `hashes`. Once its keys and
+/// records take `bytes_max` bytes, the page ends at the next change of prefix.
 pub(crate) fn records(
     engine: &dyn Engine,
     visibility: &Visibility,
@@ -100,8 +103,9 @@ pub(crate) fn records(
     Ok(RecordPage { entries, next })
 }
 
-/// Visits each `wanted` key of `range` until `visit` returns `false`. Passes its record, the number of keys
-/// scanned, and whether it is large.
+/// Visits each `wanted` key of `range` until `visit` returns `false`. `visit` receives the key, its record,
+/// the number of keys scanned so far, and whether the key is a large collection. Returns the prefix at which
+/// to continue, if the scan stopped early.
 fn for_each_key(
     engine: &dyn Engine,
     range: PrefixRange,

@@ -4,9 +4,10 @@
 //! root     0 | slot u16 BE  =  depth u8 | keys varint | sum u64 LE | bytes of the leaves varint
 //! leaves   1 | slot u16 BE  =  2^depth × { keys varint | [sum u64 LE, if there are keys] }      unless depth is 0
 //! ```
-//! The 2^depth leaves divide the slot's prefixes evenly. The depth adapts to the number of keys, so that a
-//! leaf averages at most [`LEAF_KEYS`]. A slot with few keys has a single leaf, which is stored in its root.
-//! Root and leaves are written together and must agree; if they do not, the slot is rehashed.
+//! A key's *prefix* is the top 32 bits of its ring position, and the 2^depth leaves divide the slot's range
+//! of prefixes evenly. The depth adapts to the number of keys, so that a leaf averages at most
+//! [`LEAF_KEYS_MAX`] keys. A slot with few keys has a single leaf, which is stored in its root. Root and
+//! leaves are written together and must agree; if they do not, the slot is rehashed.
 
 use crate::encode::{put_varint, take_varint};
 use crate::error::StorageError;
@@ -16,10 +17,10 @@ use crate::tree::marks::{SEGMENTS_PER_SLOT, SegmentMask};
 
 /// Average number of keys per leaf above which a slot's tree gets deeper.
 const LEAF_KEYS: u64 = 64;
-/// Average number of keys per leaf below which the tree gets shallower. The gap to `LEAF_KEYS` prevents
-/// oscillation.
+/// Average number of keys per leaf below which the tree gets shallower. It is well below `LEAF_KEYS_MAX`, so
+/// that the depth does not keep changing back and forth.
 const LEAF_KEYS_MIN: u64 = LEAF_KEYS / 4;
-/// Bits of a prefix below its slot: no leaf is finer than one prefix.
+/// The maximum depth of a tree. A slot has 2^18 prefixes, and a leaf covers at least one.
 pub(crate) const DEPTH_MAX: u8 = 18;
 
 const KIND_ROOT: u8 = 0;
@@ -129,8 +130,8 @@ impl Leaves {
         }
     }
 
-    /// Clears the leaves that overlap the segments of `mask`, and returns them as half-open ranges of offsets
-    /// in the slot.
+    /// Clears the leaves that overlap the segments (sixteenths of the slot) in `mask`. Returns the half-open
+    /// ranges of offsets in the slot that those leaves cover.
     pub(crate) fn clear_overlapping(&mut self, mask: SegmentMask) -> Vec<(u32, u32)> {
         let leaf_width = 1u32 << (DEPTH_MAX - self.depth);
         let segment_width = (1u32 << DEPTH_MAX) / SEGMENTS_PER_SLOT;
@@ -171,7 +172,7 @@ impl Leaves {
         self.depth < depth_for(self.total().keys)
     }
 
-    /// Merges leaves while they have very few keys.
+    /// Merges adjacent leaves in pairs, repeatedly, while they average fewer than [`LEAF_KEYS_MIN`] keys.
     pub(crate) fn shrink(&mut self) {
         let keys = self.total().keys;
         while self.depth > 0 && keys < LEAF_KEYS_MIN << self.depth {

@@ -1,19 +1,20 @@
 //! Dirty marks: a durable record of the ring segments with rows that the Merkle trees do not reflect yet.
 //!
 //! ```text
-//! mark   segment u32 BE | generation u64 BE      in the dirty family, written blindly, value empty
+//! mark   segment u32 BE | generation u64 BE      in the dirty family; empty value; written without a read
 //! ```
-//! A *segment* is a sixteenth of a slot. A commit adds a mark for each segment that it changes to its own
-//! batch, so a row and its mark survive a crash together. To keep commits cheap, it skips segments that an
-//! in-memory bitmap shows as already marked. A bit is set only after the batch with the mark has been
-//! written. So a commit that relies on the bit follows the mark in the write-ahead log, and no crash can
-//! preserve its rows but lose the mark.
+//! A *segment* is a sixteenth of a slot. For each segment that a commit changes, it adds a mark to the same
+//! batch as the rows, so a row and its mark survive a crash together. To keep commits cheap, it skips
+//! segments that an in-memory bitmap shows as already marked. A bit is set only after the batch with the mark
+//! has been written. So if a commit skips a mark because the bit is set, its rows come after that mark in the
+//! write-ahead log, and no crash can preserve the rows but lose the mark.
 //!
-//! Rehashing must not delete the mark of a row that it has not seen. Commits therefore belong to
-//! *generations*, of which at most two are active, indexed by parity. [`DirtyMarks::take`] starts a new
-//! generation, whose bitmap omits the segments to be rehashed, and waits for the commits of the previous one.
-//! Their rows are then readable, and later commits mark those segments again under the new generation number.
-//! The batch that stores the new digests deletes the marks of those segments up to the ended generation.
+//! Rehashing must not delete the mark of a row that it has not seen. Commits therefore belong to numbered
+//! *generations*. At most two generations are active at a time, so their state is kept in pairs: one entry
+//! for the even number and one for the odd number. [`DirtyMarks::take`] starts a new generation, whose bitmap
+//! omits the segments to be rehashed, and waits for the commits of the previous one. Their rows are then
+//! readable, and later commits mark those segments again under the new generation number. The batch that
+//! stores the new digests deletes the marks of those segments up to the ended generation.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -24,7 +25,8 @@ use crate::key::{SLOTS, Slot};
 
 /// Number of segments per slot: one for each bit of a [`SegmentMask`].
 pub(crate) const SEGMENTS_PER_SLOT: u32 = 16;
-/// Number of low bits of a position prefix that give the offset within its segment.
+/// Number of low bits of a position prefix (the top 32 bits of a ring position) that give the offset within
+/// its segment.
 pub(crate) const SEGMENT_SHIFT: u32 = 14;
 /// A set of segments of one slot. The lowest bit is the first segment.
 pub(crate) type SegmentMask = u16;
@@ -55,6 +57,7 @@ pub(crate) struct DirtyMarks {
     in_flight: [AtomicU64; 2],
     /// The dirty segments as seen by commits, by the parity of their generation.
     marked: [Bitmap; 2],
+    /// Whether a thread is waiting on `drained` for the commits of an ended generation.
     is_awaited: AtomicBool,
     wait_lock: Mutex<()>,
     drained: Condvar,
@@ -159,8 +162,8 @@ impl DirtyMarks {
         by_parity(&self.in_flight, generation).load(Ordering::SeqCst) == 0
     }
 
-    /// Step 3: copies the marks that the commits of generation `ended` have set to the next generation,
-    /// except for `segments`.
+    /// Step 3: copies the bits that the commits of generation `ended` have set into the bitmap of the next
+    /// generation, except for the bits of `segments`.
     pub(crate) fn carry_over(&self, ended: u64, segments: &[(Slot, SegmentMask)]) {
         self.for_each_remaining(ended, segments, |new, remaining| {
             if remaining != 0 {
@@ -169,8 +172,8 @@ impl DirtyMarks {
         });
     }
 
-    /// Calls `visit` with each word of the next generation's bitmap, and with the same word of generation
-    /// `ended` minus `segments`.
+    /// Calls `visit` with each word of the next generation's bitmap, and with the corresponding word of the
+    /// bitmap of generation `ended`, in which the bits of `segments` are cleared.
     fn for_each_remaining(
         &self,
         ended: u64,

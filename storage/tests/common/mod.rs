@@ -56,8 +56,9 @@ impl Disk {
         Disk::Rocks(tempfile::tempdir().unwrap(), memtable)
     }
 
-    /// Simulates a crash; call it after closing every store on the disk. It models a killed process and, on
-    /// an in-memory disk, a power failure that only the first `surviving` unsynced batches survive.
+    /// Simulates a crash; call it after closing every store on the disk. On an in-memory disk, this is a
+    /// power failure that only the first `surviving` unsynced batches survive. On RocksDB it does nothing, so
+    /// all writes survive, as they do when only the process is killed.
     pub(crate) fn crash(&self, surviving: usize) {
         match self {
             Disk::Memory(disk) => disk.crash(surviving),
@@ -118,8 +119,9 @@ pub(crate) fn in_db(db: u8, row: Row<'_>) -> Row<'_> {
     Row { key: KeyRef::new(db, row.key.key), ..row }
 }
 
-/// The row of `actor`'s sibling cell of `key`. `seen` is its causal context, and `values` are the actor's own
-/// values as (event, expiry, value).
+/// The row of `actor`'s sibling cell of `key`. `seen` is its causal context, as (actor, event number) pairs.
+/// `values` are the actor's own values, as (event number, expiry, value). An event number identifies one
+/// write of an actor.
 pub(crate) fn siblings<'a>(
     key: &'a [u8],
     actor: u64,
@@ -141,8 +143,8 @@ pub(crate) fn siblings<'a>(
     Row { cell: Cell::Siblings { actor }, body, ..set(key, hlc, b"") }
 }
 
-/// Stores all of `rows`. Uses one batch, but starts a new one where a register row would replace the previous
-/// row in the batch.
+/// Stores all of `rows`. Uses one batch, except that it starts a new one between two consecutive register
+/// rows of the same key, because a batch would keep only the newer of the two.
 pub(crate) fn commit(store: &Store, rows: &[Row<'_>]) {
     let can_share_batch = |row: &Row<'_>, next: &Row<'_>| {
         (row.key, row.cell, next.cell) != (next.key, Cell::Register, Cell::Register)

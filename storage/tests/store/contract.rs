@@ -144,7 +144,7 @@ fn sibling_cells_merge_and_are_superseded_by_a_newer_register(disk: &Disk) {
         let base = version(5, 1);
         commit(&store, &[set(key, 5, b"plain")]);
         commit(&store, &[siblings(key, 1, 6, base, &[], &[(6, b"one")])]);
-        assert_eq!(sibling_values(&read(&store, key)), ["one", "plain"], "no context covers the plain value");
+        assert_eq!(sibling_values(&read(&store, key)), ["one", "plain"], "the plain value is not superseded");
         commit(&store, &[siblings(key, 2, 7, base, &[(PLAIN, 5)], &[(7, b"two")])]);
         assert_eq!(sibling_values(&read(&store, key)), ["two", "one"]);
         assert_eq!(value(&store, key).as_deref(), Some(&b"two"[..]), "a plain read shows the newest");
@@ -157,7 +157,7 @@ fn sibling_cells_merge_and_are_superseded_by_a_newer_register(disk: &Disk) {
         assert_eq!(
             sibling_values(&read(&store, key)),
             ["newer"],
-            "the cell's base register may still arrive"
+            "a sibling cell is visible even before its base register arrives"
         );
         commit(&store, &[delete(key, 9)]);
         assert_eq!(sibling_values(&read(&store, key)), ["newer"]);
@@ -213,7 +213,8 @@ fn a_paged_scan_returns_every_key_once(disk: &Disk) {
 
 fn scan_pages_end_at_prefix_boundaries_and_make_progress(disk: &Disk) {
     let store = disk.open();
-    // The same key in 16 databases forms one prefix group.
+    // The same key name has the same position prefix (the top 32 bits of the ring position) in all 16
+    // databases, and a page never ends within a prefix.
     for db in 0..16 {
         commit(&store, &[in_db(db, set(b"k", 1, b"v"))]);
     }
@@ -286,7 +287,7 @@ fn flushed_rows_are_hidden_and_then_dropped_by_compaction(disk: &Disk) {
         assert_eq!(read(store, b"old").base(), version(7, 0));
         assert_eq!(value(store, b"new").as_deref(), Some(&b"v"[..]));
         assert!(!read(store, b"new").has_counters());
-        assert_eq!(all_keys(store, 10).len(), 2, "only keys that survive the flush");
+        assert_eq!(all_keys(store, 10).len(), 2, "a scan returns only the keys that survive the flush");
     };
     check(&store);
     drop(store);

@@ -1,5 +1,6 @@
-//! Format compatibility tests against a data directory written when this on-disk format was introduced. Later
-//! versions must read it, or use another format number and reject it.
+//! Format compatibility tests against a data directory written when this on-disk format was introduced. A
+//! later version of Gyre must either read that directory (the *fixture*), or use another format number and
+//! reject the directory.
 //!
 //! To regenerate the fixture (only for a new format): `GYRE_FIXTURE_OUT=DIR cargo test -p gyre-storage
 //! --release --features rocksdb --test store this_program_writes`.
@@ -16,10 +17,12 @@ fn fixture() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/fixtures/format-{FORMAT}"))
 }
 
-/// An element patch that adds the member `a` to a set.
+/// An encoded patch (a list of element writes) that adds the member `a` to a set. The 16 bytes of text are an
+/// arbitrary element ID.
 const MEMBER: &[u8] = b"\x02sixteen bytes at\x03\x01a";
 
-/// The rows that the fixture holds in SST files. Their keys and values must match its bytes.
+/// The rows that the fixture holds in SST files. Do not edit their keys or values: they are stored in the
+/// fixture's files, which are checked in.
 fn rows_in_files() -> Vec<Row<'static>> {
     vec![
         set(b"plain", 5, b"value"),
@@ -33,6 +36,7 @@ fn rows_in_files() -> Vec<Row<'static>> {
     ]
 }
 
+/// The rows that the fixture holds only in its write-ahead log.
 fn rows_in_log() -> Vec<Row<'static>> {
     vec![
         counter(b"number", 2, 12, version(8, 1), -1),
@@ -109,7 +113,8 @@ fn check_trees(dir: &Path, stale_slots: u64) {
 fn a_directory_in_the_current_format_is_readable() {
     let dir = copy_of_fixture();
     check(dir.path());
-    // The stale slots are those that had keys when the flush version was raised.
+    // Six slots had keys when the flush version was raised, so their Merkle trees are stale (they need a full
+    // rehash). The first check rehashes them, so the second finds none.
     check_trees(dir.path(), 6);
     check_trees(dir.path(), 0);
 }

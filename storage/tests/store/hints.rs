@@ -1,5 +1,8 @@
-//! Tests of hint storage (a set of keys per target, committed with their rows and deleted only if unchanged),
-//! of repair marks, and of deleting rows held as a fallback.
+//! Tests of hint storage, of repair marks, and of deleting the rows that a node holds as a fallback.
+//!
+//! The store keeps a set of hints for each *target*, the node that missed the writes. A hint is committed
+//! together with its row, and is deleted after delivery only if it has not been rewritten since. If a hint
+//! cannot be kept, its slot gets a *repair mark*, which requests anti-entropy for the slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,6 +47,7 @@ fn names(hints: &[Hint]) -> BTreeSet<String> {
     hints.iter().map(|hint| String::from_utf8(hint.key.clone()).unwrap()).collect()
 }
 
+/// The number of hints for `target`, their size in bytes, and the oldest missed timestamp.
 fn stats(store: &Store, target: u64) -> (u64, u64, Hlc) {
     let stat = store.hint_stats().into_iter().find(|stat: &HintStats| stat.target == target);
     stat.map_or((0, 0, Hlc::ZERO), |stat| (stat.keys, stat.bytes, stat.oldest))
@@ -97,8 +101,8 @@ fn only_an_unchanged_hint_is_removed(disk: &Disk) {
     assert_eq!(store.drop_hints(7, &listed).unwrap(), 1);
     assert_eq!(all_hints(&store, 7)[0].missed, Hlc(3));
     assert_eq!(store.drop_hints(7, &listed).unwrap(), 0);
-    // Three cases: another node's row with the same timestamp, a late hint for an older row, and that same
-    // hint again.
+    // Each of these writes rewrites the hint, so that the hint listed before it is no longer removed: another
+    // node's row with the same timestamp, an older row that arrives late, and that older row once more.
     for late in [Row { version: version(3, 2), ..set(b"a", 3, b"w") }, set(b"a", 1, b"v"), set(b"a", 1, b"v")]
     {
         let listed = all_hints(&store, 7);
@@ -313,8 +317,8 @@ fn a_failed_hint_removal_poisons_the_store() {
     assert_eq!(stats(&store, 7).0, 1, "a hint whose removal failed is still counted");
 }
 
-/// Races writers that store hints against a replayer that delivers and deletes them. At the end, every row
-/// that the target did not receive must still have a hint.
+/// Races writers that store hints against a replayer that delivers and deletes them. A row that the target
+/// has not received must keep its hint, so one more replay at the end must deliver all such rows.
 fn check_concurrent_replay(store: &Store) {
     const KEYS: usize = 20;
     let names: Vec<Vec<u8>> = (0..KEYS).map(|n| format!("key-{n}").into_bytes()).collect();
@@ -367,7 +371,7 @@ fn no_row_is_lost_between_a_hint_and_its_removal_on_rocksdb() {
     check_concurrent_replay(&Disk::rocks().open());
 }
 
-/// One operation of a script that is checked against a model.
+/// One operation in a random sequence. After each one, the store is compared with a simple in-memory model.
 #[derive(Clone, Debug)]
 enum Action {
     Write { key: usize, target: u64 },

@@ -1,9 +1,10 @@
 //! A process killed with SIGKILL under load loses no acknowledged write.
 //!
 //! The test binary re-executes itself as the victim, which commits numbered rows and prints each number after
-//! its commit returns. Every commit that the parent saw printed, before or after the kill, must be present
-//! when it reopens the store. The victim also hashes its Merkle trees continuously; they must be correct once
-//! the dirty segments are rehashed.
+//! its commit returns. When the parent reopens the store, it must find every commit whose number was printed,
+//! including numbers that it reads from the pipe only after the kill. The victim also hashes its Merkle trees
+//! continuously; after the kill, the trees must be correct once the ranges that are marked dirty have been
+//! rehashed.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -25,7 +26,7 @@ fn options(dir: &Path, fsync: FsyncPolicy) -> StoreOptions {
 }
 
 fn key(commit: u64, row: u64) -> Vec<u8> {
-    // Each commit also rewrites keys of earlier ones.
+    // Key names repeat every 5,000 commits, so later commits overwrite earlier ones.
     format!("key:{}:{row}", commit % 5_000).into_bytes()
 }
 
@@ -75,7 +76,7 @@ fn kill_after(dir: &Path, policy: &str, commits: u64) -> u64 {
         last = parse_ack(line).unwrap_or(last);
     }
     child.kill().unwrap();
-    // Lines printed before the kill also count as acknowledged; a torn last line does not.
+    // Lines printed before the kill also count as acknowledged; an incomplete last line does not.
     for line in lines.map_while(Result::ok) {
         last = parse_ack(line).filter(|number| *number == last + 1).unwrap_or(last);
     }
@@ -89,7 +90,8 @@ fn check(dir: &Path, acknowledged: u64) {
     for commit in oldest..=acknowledged {
         for row in 0..ROWS_PER_COMMIT {
             let record = store.read(KeyRef::new(0, &key(commit, row))).unwrap();
-            // The commit in progress at the kill may also be present.
+            // The value may be newer than `commit`: a commit that was not acknowledged may have overwritten
+            // it.
             let Some(ValueView::Bytes(value)) = record.view(UnixMillis(0)) else { panic!("{commit}: lost") };
             let value: u64 = std::str::from_utf8(value).unwrap().parse().unwrap();
             assert!(value >= commit, "acknowledged {commit}, found {value}");
@@ -106,7 +108,7 @@ fn check_trees(store: &Store) {
         recomputed(store).range_digests(&slots).unwrap(),
         "{before:?}"
     );
-    assert_eq!(before.stale_slots, 0, "the dirty marks suffice, so no slot is stale");
+    assert_eq!(before.stale_slots, 0, "a kill must not make any slot need a full rehash");
 }
 
 #[test]

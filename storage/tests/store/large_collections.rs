@@ -1,5 +1,6 @@
-//! Tests of large collections. A read of the whole collection reports when it is not in memory, and a
-//! projection returns the named elements.
+//! Tests of large collections. If such a collection is not in the row cache, only [`Store::read`] waits for
+//! all of it to load, and the other reads return `None`. A read can instead request a *projection*: only the
+//! elements that it names.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -30,7 +31,7 @@ fn element_id(kind: ElementKind, number: u8) -> ElementId {
     ElementId { kind, raw: u128::from(number) << 120 }
 }
 
-/// Adds elements, or deletes them.
+/// Adds each element whose flag is `true`, and deletes each one whose flag is `false`.
 fn write_elements(store: &Store, hlc: u64, elements: &[(ElementId, bool)]) {
     let mut patch = Patch::default();
     for (id, is_live) in elements {
@@ -113,8 +114,9 @@ fn a_projection_is_the_same_from_memory_and_from_disk(disk: &Disk) {
     }
 }
 
-/// The two sides of a partition wrote a string and a set to the same key. Every projection includes the whole
-/// string, so that a replica that lacks it receives it.
+/// The two sides of a network partition wrote a string and a set to the same key, and the string hides the
+/// set. Every projection includes the whole string, so that repair can send the string to a replica that
+/// lacks it.
 fn a_projection_includes_a_long_string_that_hides_the_collection(disk: &Disk) {
     let (store, value) = (open(disk), vec![b'x'; 3 << 20]);
     commit(&store, &[set(KEY, 1, &value)]);

@@ -1,5 +1,6 @@
-//! The algebraic laws of `apply`, checked on whole stores with random histories. Rows may arrive in any
-//! order, repeatedly and in any batches, and every engine ends with the same records.
+//! Applying (committing) rows to a store is commutative, associative and idempotent. These tests check those
+//! laws on whole stores, with random sequences of rows. Rows may arrive in any order, repeatedly and in any
+//! batches, and every engine ends with the same records.
 
 use crate::common::{self, Disk, commit, live_keys, set, state, version};
 use gyre_storage::siblings::{Sibling, SiblingSet};
@@ -12,8 +13,8 @@ const VALUES: [&[u8]; 4] = [b"", b"1", b"27", b"text"];
 /// A time after every expiry.
 const LATE: UnixMillis = UnixMillis(10_000);
 
-/// A random row. Its version is derived from its content, so equal versions are the same row. It may be in
-/// swept form, as sent by a replica whose expiry sweeper has processed it.
+/// A random row. Its content is derived from its version, so two rows of a key with equal versions are the
+/// same row. It may be in swept form, as sent by a replica whose expiry sweeper has processed it.
 fn any_row() -> impl Strategy<Value = Row<'static>> {
     (unswept_row(), any::<bool>()).prop_map(|(row, is_swept)| if is_swept { swept(row) } else { row })
 }
@@ -62,7 +63,7 @@ fn without_expired(set: &[u8]) -> &'static [u8] {
 }
 
 /// The row of `actor`'s sibling cell at timestamp `hlc`. In this history, every actor has seen the others'
-/// writes up to three ticks earlier, and bases increase. Some values expire.
+/// writes up to timestamp `hlc - 3`, and later rows build on later base versions. Some values expire.
 fn siblings(template: Row<'static>, actor: u64, hlc: u64) -> Row<'static> {
     let seen = [1, 2, 3].map(|other| (other, hlc.saturating_sub(3)));
     let expiry = hlc.is_multiple_of(2).then_some(hlc * 100);
@@ -77,7 +78,8 @@ fn apply(store: &Store, rows: &[Row<'_>], batch_rows: usize) {
     }
 }
 
-/// The database, the key, its digest in the Merkle tree, and its value at `LATE`.
+/// The state of a key once all expiry times have passed: the database, the key, its digest in the Merkle
+/// tree, and its value at `AFTER_EXPIRY`.
 type FinalState<'a> = (u8, &'a [u8], Option<u64>, Option<ValueView<'a>>);
 
 fn final_state(state: &[(u8, Vec<u8>, Record)]) -> Vec<FinalState<'_>> {

@@ -1,5 +1,5 @@
-//! Tests of long strings, which are stored in parts. Readers never observe the split, whatever the order in
-//! which rows arrive, and even if a crash loses parts.
+//! Tests of long strings: those of more than 1 MiB, which are stored in separate *parts* of that size.
+//! Readers never notice the split, whatever the order in which rows arrive, and even if a crash loses parts.
 
 use crate::common::{Disk, commit, contract, delete, expiring, live_keys, read, set};
 use gyre_storage::{
@@ -7,7 +7,7 @@ use gyre_storage::{
 };
 
 const NOW: UnixMillis = UnixMillis(1_000);
-/// As in `storage/src/encode.rs`.
+/// The size of a part. Must equal the constant of the same name in `storage/src/encode.rs`.
 const PART_BYTES: usize = 1 << 20;
 
 contract! {
@@ -105,7 +105,8 @@ fn put_elements(store: &Store, hlc: u64, elements: &[(ElementId, &[u8])]) {
     commit(store, &[Row { cell: Cell::Patch, ..set(b"k", hlc, &patch.into_bytes()) }]);
 }
 
-/// The two sides of a partition wrote a string and a set to the same key.
+/// The two sides of a network partition wrote a string and a set to the same key. The string hides the set's
+/// elements from clients.
 fn a_long_string_is_read_completely_when_it_hides_elements(disk: &Disk) {
     let (store, value) = (disk.open(), long_string(1, 3 * PART_BYTES));
     commit(&store, &[set(b"k", 1, &value)]);
@@ -114,6 +115,8 @@ fn a_long_string_is_read_completely_when_it_hides_elements(disk: &Disk) {
     assert_eq!(read(&store, b"k").elements().map(|elements| elements.len(ElementKind::Set)), Some(1));
 }
 
+/// A string that is modified in place is stored as elements called *chunks*. Once `ElementId::REWRITTEN`
+/// records that the chunks replace the whole original value, reads no longer need that value's parts.
 fn a_chunked_string_is_read_without_its_parts(disk: &Disk) {
     let (store, key) = (disk.open(), KeyRef::new(0, b"k"));
     commit(&store, &[expiring(b"k", 1, &long_string(1, 3 * PART_BYTES), 900)]);

@@ -1,5 +1,5 @@
-//! Tests of the store's guarantees on every engine. They share one binary, because each binary has to link
-//! RocksDB.
+//! Tests of the store's guarantees on every storage engine. All of these tests are in one binary to save
+//! build time, because each test binary has to link RocksDB.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

@@ -1,4 +1,4 @@
-//! The engine's memory use stays bounded under any write load.
+//! The memory that RocksDB uses for memtables stays bounded under any write load.
 
 use crate::common::{commit, set};
 use gyre_storage::{Row, Store, StoreOptions};
@@ -13,7 +13,7 @@ fn batches_larger_than_a_memtable_wait_until_earlier_ones_are_flushed() {
     let options =
         StoreOptions { row_cache_bytes: 0, memtable_bytes: MEMTABLE_BYTES, ..StoreOptions::new(dir.path()) };
     let store = Store::open(&options).unwrap();
-    // Incompressible, so that flushing is slower than writing.
+    // The values are incompressible, so that flushing them to disk is slower than writing them to a memtable.
     let mut state = 1_u64;
     let mut values: Vec<u8> = Vec::with_capacity(BATCH_BYTES);
     while values.len() < BATCH_BYTES {
@@ -31,7 +31,9 @@ fn batches_larger_than_a_memtable_wait_until_earlier_ones_are_flushed() {
         commit(&store, &rows);
         peak_bytes = peak_bytes.max(store.stats().engine.memtable_bytes);
     }
-    // Allow for four flushes, plus one batch admitted before the limit was reached.
+    // The engine accepts a large batch only while the memtables hold at most four times `MEMTABLE_BYTES`. The
+    // bound allows for that amount, for the batch that is then accepted, and for one more memtable as a
+    // margin.
     let bound = (4 * MEMTABLE_BYTES + BATCH_BYTES + MEMTABLE_BYTES) as u64;
     assert!(peak_bytes <= bound, "{peak_bytes} bytes in memtables, {bound} allowed");
 }

@@ -1,5 +1,12 @@
-//! Tests of tombstone GC. Keys that are dead at a slot's GC watermark are hidden and then removed, and
-//! replicas agree whether or not they have purged.
+//! Tests of tombstone GC in the store. A key is *dead* at a slot's GC watermark if it had been deleted or had
+//! expired by then. A dead key is first hidden, and later *purged*, which means that its rows are removed
+//! from disk. Replicas return the same data whether or not they have purged the key yet.
+//!
+//! A slot has one watermark for each of the three phases of tombstone GC ([`GcWatermark`]):
+//!
+//! 1. `hidden`: a read of a dead key returns a *purge marker*, a record without rows that counts as expired.
+//! 2. `counted`: a dead key is absent, so an increment starts a new counter, as on a key that never existed.
+//! 3. `purged`: the rows of a dead key may be removed.
 
 use crate::common::{self, Disk, commit, contract, counter, delete, expiring, read, set, state, version};
 use gyre_storage::siblings::PLAIN;
@@ -19,6 +26,7 @@ const fn hlc_at(ms: u64) -> Hlc {
     Hlc(ms << 16)
 }
 
+/// The GC watermarks of the three phases, from timestamps in milliseconds.
 fn watermark(hidden: u64, counted: u64, purged: u64) -> GcWatermark {
     GcWatermark { hidden: hlc_at(hidden), counted: hlc_at(counted), purged: hlc_at(purged) }
 }
@@ -46,11 +54,13 @@ fn slot(key: &[u8]) -> Slot {
     KeyRef::new(0, key).slot()
 }
 
+/// Raises the GC watermarks of the slots that contain `keys`.
 fn raise(store: &Store, keys: &[&[u8]], to: GcWatermark) {
     let raised: Vec<_> = keys.iter().map(|key| (slot(key), to)).collect();
     store.raise_gc_watermarks(&raised).unwrap();
 }
 
+/// Purges the dead keys of the slot that contains `key`.
 fn purge(store: &Store, key: &[u8]) -> PurgeStep {
     store.purge(slot(key), None, 1_000).unwrap()
 }
@@ -59,6 +69,7 @@ fn keys_on_disk(store: &Store) -> usize {
     state(store).len()
 }
 
+/// The Merkle digest of all keys in the store.
 fn digest(store: &Store) -> RangeDigest {
     store.range_digests(&[PrefixRange::ALL]).unwrap()[0]
 }
@@ -72,7 +83,7 @@ fn gc_phases_first_hide_a_dead_key_and_then_remove_it(disk: &Disk) {
     let purge_marker = read(&store, b"k");
     assert!(purge_marker.is_purge_marker() && purge_marker.rows(KeyRef::new(0, b"k")).next().is_none());
     assert_eq!(purge_marker.digest(), Record::ABSENT.digest());
-    assert!(purge_marker.register().unwrap().is_expired(UnixMillis(0)), "an increment begins a new register");
+    assert!(purge_marker.register().unwrap().is_expired(UnixMillis(0)), "a purge marker counts as expired");
     raise(&store, &[b"k"], watermark(6, 6, 0));
     assert!(read(&store, b"k").is_absent(), "an increment treats the key as new");
     assert_eq!(purge(&store, b"k").rows, 0);
@@ -81,7 +92,7 @@ fn gc_phases_first_hide_a_dead_key_and_then_remove_it(disk: &Disk) {
     let step = purge(&store, b"k");
     assert_eq!((step.keys, step.rows, step.busy, step.next), (1, 2, 0, None));
     assert_eq!(keys_on_disk(&store), 1);
-    // A late repair delivers the tombstone again. It is hidden, and the next pass removes it.
+    // A delayed repair delivers the tombstone again. The tombstone is hidden, and the next purge removes it.
     commit(&store, &[delete(b"k", ms(6))]);
     assert!(read(&store, b"k").is_absent());
     assert_eq!(purge(&store, b"k").keys, 1);
@@ -130,7 +141,7 @@ fn live_keys_and_newer_rows_are_not_purged(disk: &Disk) {
         assert_eq!(purge(&store, key).rows, 0);
     }
     assert!(read(&store, b"expired").is_absent());
-    assert_eq!(purge(&store, b"expired").keys, 1, "an expired key is purged even if unswept");
+    assert_eq!(purge(&store, b"expired").keys, 1, "an expired key is purged without a sweep");
     assert!(store.expired(UnixMillis(20), 9).unwrap().is_empty(), "the expiry index entry is removed too");
     assert_eq!(store.expired(UnixMillis(21), 9).unwrap().len(), 1);
 }
@@ -145,7 +156,7 @@ fn all_rows_of_a_dead_key_are_purged_together(disk: &Disk) {
     commit(&store, &[delete(b"k", ms(6))]);
     raise(&store, &[b"k"], watermark(9, 9, 9));
     let step = purge(&store, b"k");
-    assert_eq!((step.keys, step.rows), (1, 6), "older rows, superseded cells, the tombstone");
+    assert_eq!((step.keys, step.rows), (1, 6), "3 values, 2 counter cells and the tombstone are removed");
     assert_eq!(keys_on_disk(&store), 0);
     store.compact().unwrap();
     drop(store);
@@ -168,7 +179,8 @@ fn a_new_counter_on_a_dead_key_survives_the_purge(disk: &Disk) {
     }
     assert_eq!(read(&purged, b"n"), read(&unpurged, b"n"));
     assert_eq!(digest(&purged), digest(&unpurged));
-    // A lagging replica returns a purge marker or nothing. The merged record keeps the counter either way.
+    // A replica that has not received the counter yet returns either a purge marker or an absent record.
+    // Merging either of them with the up-to-date record keeps the counter.
     let purge_marker = Record::from_row(&delete(b"n", ms(3))).apply_gc_watermark(hlc_at(5));
     for lagging in [purge_marker, Record::ABSENT] {
         let merged = [lagging.merge(&read(&purged, b"n")), read(&purged, b"n").merge(&lagging)];
@@ -218,7 +230,9 @@ fn superseded_counter_cells_of_live_keys_are_purged(disk: &Disk) {
     );
 }
 
-/// The row of a sibling cell of key k.
+/// The row of `actor`'s sibling cell of the key `k`. `seen` is the causal context, as (actor, event) pairs,
+/// where an *event* is the timestamp that identifies one write of an actor. `values` has the event and the
+/// expiry time of each sibling in the cell.
 fn siblings(
     actor: u64,
     hlc: u64,
@@ -235,7 +249,7 @@ fn a_key_is_dead_once_all_siblings_are_deleted_or_expired(disk: &Disk) {
     let base = version(ms(1), 1);
     commit(&store, &[set(b"k", ms(1), b"v"), siblings(1, ms(2), base, &[], &[(ms(2), Some(4))])]);
     raise(&store, &[b"k"], watermark(9, 9, 9));
-    assert_eq!(purge(&store, b"k").keys, 0, "no context covers the plain value");
+    assert_eq!(purge(&store, b"k").keys, 0, "no sibling has replaced the value written by `set`");
     assert_eq!(read(&store, b"k").view(UnixMillis(99)), Some(ValueView::Bytes(b"v")));
     commit(&store, &[siblings(1, ms(5), base, &[(PLAIN, ms(1))], &[(ms(5), Some(7))])]);
     assert!(read(&store, b"k").is_absent());
@@ -266,8 +280,9 @@ fn a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase(disk: &Disk) {
         commit(store, &[set(b"k", ms(1), b"v"), delete(b"k", ms(2))]);
     }
     raise(&hiding, &[b"k"], watermark(5, 0, 0));
-    // A replica that hides the tombstone must not start from the zero base, or replicas that still show it
-    // would treat the write as deleted.
+    // The store `hiding` already hides the tombstone, while `showing` still returns it. A sibling that
+    // `hiding` writes must have a base that is newer than the tombstone. With the base `Version::ZERO`,
+    // `showing` would treat the sibling as deleted by the tombstone.
     let purge_marker = read(&hiding, b"k");
     let base = purge_marker.sibling_state().base;
     assert!(purge_marker.is_purge_marker() && base > read(&showing, b"k").base());
@@ -276,7 +291,7 @@ fn a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase(disk: &Disk) {
         commit(store, &[row]);
         assert_eq!(read(store, b"k").view(UnixMillis(0)), Some(ValueView::Bytes(b"v")));
     }
-    // Once all replicas hide it, a write starts from the zero base.
+    // Once all replicas hide the tombstone, a new sibling can have the base `Version::ZERO`.
     let store = Disk::memory().open();
     commit(&store, &[set(b"k", ms(1), b"v"), delete(b"k", ms(2))]);
     raise(&store, &[b"k"], watermark(5, 5, 0));
@@ -377,7 +392,8 @@ fn a_crash_restores_all_purged_rows_of_a_key_or_none(disk: &Disk) {
     assert!([b"a", b"b"].iter().all(|key| read(&store, *key).is_absent()));
 }
 
-/// A random row of one of a few keys in one slot. Its version is derived from its content.
+/// A random row of one of three keys, which are all in one slot. The version is derived from the row's
+/// content.
 fn any_row() -> impl Strategy<Value = Row<'static>> {
     const KEYS: [&[u8]; 3] = [b"{t}a", b"{t}b", b"{t}c"];
     (0..KEYS.len(), 0..4u64, 1..12u64, any::<bool>()).prop_map(|(key, kind, time, is_swept)| {
@@ -391,8 +407,9 @@ fn any_row() -> impl Strategy<Value = Row<'static>> {
             }
             1 => Row { body: Body::Value(b"7"), ..template },
             actor => {
-                // One actor has never seen a register, and the other sees ever newer ones, since an actor's
-                // base never decreases. (Bases that were never written are filtered out below.)
+                // An actor's base never decreases. So actor 2 always uses the base `Version::ZERO`, as if it
+                // had never seen a register, and the base of actor 3 grows with `time`. The test discards a
+                // counter row if no register row has the version of its base.
                 let base = if actor == 2 { Version::ZERO } else { common::version(ms(time / 2), 4) };
                 Row {
                     cell: Cell::Counter { actor },
@@ -407,8 +424,8 @@ fn any_row() -> impl Strategy<Value = Row<'static>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Replicas with the same rows up to the GC watermark stay equal, regardless of when each purges and of
-    /// later writes.
+    /// Replicas that have the same rows up to the GC watermark keep returning the same data and digests. It
+    /// does not matter when each replica purges, or which newer rows they all receive afterward.
     #[test]
     fn replicas_agree_regardless_of_when_each_purges(
         rows in prop::collection::vec(any_row(), 1..25),

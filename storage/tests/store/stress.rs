@@ -1,5 +1,5 @@
-//! Stress test with concurrent commits, repairs, reads and scans: a read reflects every write acknowledged
-//! before it started.
+//! A stress test with concurrent commits, reads and scans. Some commits carry old rows, as a repair would. A
+//! read must reflect every write that was acknowledged before the read started.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -38,7 +38,7 @@ fn write(shared: &Shared, seed: u64) {
         for _ in 0..=random.below(4) {
             let key = random.below(KEYS);
             let now = shared.clock.fetch_add(1, Ordering::SeqCst) + 1;
-            // About every third row is an old one, as repair would deliver.
+            // About every third row has an old version, like a row that a repair delivers.
             let version = if random.below(3) == 0 { now.saturating_sub(500).max(1) } else { now };
             batch.push(&set(&shared.names[key], version, &version.to_be_bytes()));
             rows.push((key, version));
@@ -112,7 +112,8 @@ fn reads_see_every_acknowledged_write_with_a_large_cache() {
 
 #[test]
 fn reads_see_every_acknowledged_write_during_evictions() {
-    // About three cache entries per stripe.
+    // The row cache is divided into *stripes*, each with its own share of the memory. At this size, a stripe
+    // has room for only about three entries, so entries are evicted constantly.
     stress(&Disk::memory(), 256 * 1_000);
 }
 

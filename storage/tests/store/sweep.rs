@@ -1,4 +1,8 @@
-//! Tests of the expiry sweeper's effect on a store, on every engine.
+//! Tests of the expiry sweeper's effect on a store, on every storage engine.
+//!
+//! The store keeps an *expiry index*, with an entry for each row that has an expiry time. An entry is *due*
+//! once that time has come. To *sweep* the row is to drop its expired value and keep its version. A *pass*
+//! visits all due entries, in one or more *steps*.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -34,6 +38,8 @@ fn sweep(store: &Store) -> SweepStep {
     store.sweep(SweepPass::default(), NOW, 100).unwrap()
 }
 
+/// The record of a swept string: a tombstone with the original timestamp `hlc` and the original expiry time
+/// `expiry_ms`.
 fn swept(hlc: u64, at: u64) -> Record {
     Record::from_register(version(hlc, 1), Some(UnixMillis(at)), None)
 }
@@ -73,7 +79,8 @@ fn expired_rows_become_tombstones_of_their_version(disk: &Disk) {
     check(&store);
 }
 
-/// A store must not sweep an expired collection by itself: another replica may have extended its expiry.
+/// A store must not sweep an expired collection by itself, because another replica may have extended its
+/// expiry. Instead, the store reports the collection to the caller in `SweepStep::expired`.
 fn an_expired_collection_is_reported_until_it_is_deleted(disk: &Disk) {
     let store = disk.open();
     let write_collection = |key: &'static [u8], hlc: u64, at: Option<u64>| {
@@ -117,7 +124,7 @@ fn a_pass_resumes_where_it_stopped(disk: &Disk) {
     }
     assert_eq!(sizes, [10, 10, 5]);
     let step = sweep(&store);
-    assert_eq!((step.due, step.swept), (3, 1), "only the newest of the late rows is swept");
+    assert_eq!((step.due, step.swept), (3, 1), "of the three rows of `early`, only the newest is swept");
 }
 
 fn sweeping_a_superseded_row_only_deletes_its_index_entry(disk: &Disk) {
@@ -147,11 +154,11 @@ fn a_redelivered_row_is_swept_again(disk: &Disk) {
             assert_eq!(read(&store, b"k"), swept(5, 900));
         }
         commit(&store, &[row]);
-        assert_eq!(read(&store, b"k").view(NOW), None, "a hint or a repair revives nothing");
+        assert_eq!(read(&store, b"k").view(NOW), None, "a redelivered row is still expired");
         assert_eq!(sweep(&store).swept, 1);
         assert_eq!(read(&store, b"k"), swept(5, 900));
     }
-    // A replica that has swept the row sends it in swept form.
+    // A replica that has already swept the row sends it as a tombstone with the same version.
     commit(&store, &[row, Row { body: Body::Tombstone, ..row }]);
     assert_eq!(read(&store, b"k").view(NOW), None);
     let step = sweep(&store);
@@ -174,13 +181,14 @@ fn counters_on_a_swept_register_stay_invisible(disk: &Disk) {
     assert_eq!(read(&store, b"n").view(NOW), Some(ValueView::Bytes(b"1")));
 }
 
-/// The row of `actor`'s sibling cell of key k, with a 100-byte value for each (event, expiry).
+/// The row of `actor`'s sibling cell of the key `k`. It has one 100-byte sibling for each (event, expiry
+/// time) pair in `values`. An *event* is the number that identifies one write of an actor.
 fn siblings(actor: u64, hlc: u64, values: &[(u64, Option<u64>)]) -> Row<'static> {
     let values: Vec<_> = values.iter().map(|&(event, expiry)| (event, expiry, LONG)).collect();
     common::siblings(b"k", actor, hlc, Version::ZERO, &[], &values)
 }
 
-/// The event of each sibling in the record, and whether it was swept.
+/// The event of each sibling in the record, and whether that sibling has been swept.
 fn sweep_states(record: &Record) -> Vec<(u64, bool)> {
     let set = record.sibling_state().set;
     set.siblings().iter().map(|sibling| (sibling.dot.event, sibling.is_swept)).collect()
@@ -230,13 +238,15 @@ fn siblings_are_swept_individually_and_keep_their_metadata(disk: &Disk) {
 
 fn siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte(disk: &Disk) {
     let [one, other] = [disk.open(), Disk::memory().open()];
-    // The two actors' rows are concurrent. A third row, of the second actor, is superseded.
+    // The rows of actors 7 and 8 are concurrent. The store `one` also receives an older row of actor 8, which
+    // is superseded.
     let rows = [siblings(7, 5, &[(1, Some(300)), (2, Some(900))]), siblings(8, 6, &[(3, Some(300))])];
     commit(&one, &rows);
     commit(&one, &[siblings(8, 4, &[(3, Some(200))])]);
     commit(&other, &[rows[1]]);
     assert_eq!(other.sweep(SweepPass::default(), UnixMillis(300), 10).unwrap().swept, 1);
-    // The row arrives partly swept, from a replica that has swept only its first value.
+    // The store `other` receives the row of actor 7 from a third replica, which has swept only the first of
+    // the row's two values.
     let third = Disk::memory().open();
     commit(&third, &rows[..1]);
     third.sweep(SweepPass::default(), UnixMillis(300), 10).unwrap();
@@ -252,6 +262,7 @@ fn siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte(disk: &Disk
     assert_eq!(read(&one, b"k").view(UnixMillis(0)), None);
 }
 
+/// A *fallback row* is a row that a node stores for a replica that is down, and deletes after hinted handoff.
 fn deleting_a_fallback_sibling_row_removes_its_index_entry(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[siblings(7, 5, &[(1, Some(900)), (2, Some(5_000))])]);
@@ -266,15 +277,16 @@ fn replicas_that_sweep_independently_agree_byte_for_byte(disk: &Disk) {
     let rows = [expiring(b"a", 5, b"x", 100), expiring(b"b", 6, b"y", 200), set(b"a", 4, b"z")];
     commit(&one, &rows);
     sweep(&one);
-    // The other replica receives the swept form in place of the value, and rows late or twice.
+    // The other replica receives the key `a` already swept, as a tombstone. Afterward it receives an older
+    // row of that key, and the unswept row.
     commit(&other, &[Row { body: Body::Tombstone, ..rows[0] }, rows[2]]);
     commit(&other, &[rows[1], rows[0]]);
     sweep(&other);
     assert_eq!(state(&one), state(&other));
 }
 
-/// With writes and redelivery concurrent to the sweeper, every expired value ends up swept and every live
-/// value is kept.
+/// Two threads write rows, some of them twice, while a third thread sweeps. In the end, every expired value
+/// has been swept and every live value is still there.
 fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
     const KEYS: u64 = 40;
     let store = disk.open();
@@ -327,7 +339,7 @@ fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
     }
 }
 
-/// A row that has expired if `hlc` is even.
+/// A row that has expired at `NOW` if `hlc` is even, and is still live if `hlc` is odd.
 fn alternating_row(key: &[u8], hlc: u64) -> Row<'_> {
     expiring(key, hlc, b"some value", if hlc.is_multiple_of(2) { 500 } else { 5_000 })
 }
@@ -342,6 +354,7 @@ fn a_swept_fallback_row_can_be_deleted(disk: &Disk) {
     assert!(record.newest_version() > Version::ZERO);
 }
 
+/// A store is *poisoned* after a failed write: it rejects all further writes until it is reopened.
 fn a_poisoned_store_sweeps_nothing(disk: &Disk) {
     #[allow(irrefutable_let_patterns, reason = "without the rocksdb feature, Disk has one variant")]
     let Disk::Memory(memory) = disk else { return };

@@ -1,4 +1,10 @@
-//! Tests of the Merkle trees: on every engine and after any history, they equal a full recomputation.
+//! Tests of the Merkle trees. On every storage engine and after any sequence of operations, the incrementally
+//! updated trees must equal trees that are computed from scratch.
+//!
+//! Each slot has its own tree, and is divided into sixteen *segments*. A commit only marks the segments that
+//! it changes as *dirty*. They are rehashed when a digest is requested, or by a *refresh*
+//! (`Store::refresh_tree`). A slot is *stale* if all of its segments must be rehashed, for example after a
+//! database was flushed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -21,6 +27,8 @@ contract!(
     trees_survive_reopening_without_hashing,
 );
 
+/// The ranges of ring positions whose digests the tests compare: the whole ring, the slot of the hash tag
+/// `{t}`, and pieces of both in various sizes.
 fn ranges() -> Vec<PrefixRange> {
     let slot = PrefixRange::of_slot(KeyRef::new(0, b"{t}").slot());
     let mut ranges = vec![PrefixRange::ALL, PrefixRange { from: 12_345_678, end: 3_987_654_321 }, slot];
@@ -33,6 +41,8 @@ fn ranges() -> Vec<PrefixRange> {
     ranges
 }
 
+/// Asserts that the digests equal those of a tree that is computed from scratch, and that nothing is left to
+/// rehash afterward.
 fn check(store: &Store) {
     let (actual, expected) =
         (store.range_digests(&ranges()).unwrap(), recomputed(store).range_digests(&ranges()).unwrap());
@@ -43,6 +53,7 @@ fn check(store: &Store) {
     assert_eq!((stats.dirty_segments, stats.stale_slots), (0, 0));
 }
 
+/// The digest of the whole ring. As a side effect, requesting it rehashes all dirty segments.
 fn total(store: &Store) -> RangeDigest {
     store.range_digests(&[PrefixRange::ALL]).unwrap()[0]
 }
@@ -133,7 +144,7 @@ fn superseded_counters_and_flushed_rows_do_not_affect_digests(disk: &Disk) {
     let before = total(&other);
     commit(&store, &[counter(b"n", 3, 8, version(4, 1), 7)]);
     assert_eq!(total(&store), before, "a cell on an older base is superseded");
-    // A counter cell written after the flush, with a base from before it.
+    // This counter cell is newer than the flush version that is set below, but its base is older.
     commit(&store, &[counter(b"alone", 3, 21, version(4, 1), 7)]);
     for replica in [&store, &other] {
         replica.set_flush_versions(&[version(20, 1)]).unwrap();
@@ -254,7 +265,7 @@ fn states_and_records_of_a_range_come_in_pages(disk: &Disk) {
         pages += 1;
     }
     assert_eq!(states.len(), 300, "flushed keys are omitted");
-    assert!(pages >= 12, "each page scans 50 of 600 keys: {pages}");
+    assert!(pages >= 12, "{pages} pages, although each scans only 50 of the 600 keys");
     assert_eq!(states.iter().filter(|state| state.is_live).count(), 200);
     let mut wanted: Vec<u64> =
         states.iter().filter(|state| state.newest >= version(260, 0)).map(|state| state.hash).collect();
@@ -297,13 +308,18 @@ fn trees_survive_reopening_without_hashing(disk: &Disk) {
 #[derive(Clone, Debug)]
 enum Event {
     Commit(Vec<Row<'static>>),
-    /// A hinted write, and the deletion of the key's rows once the hint is gone.
+    /// Commits a row together with a hint. If the flag is set, then drops the hints and deletes the key's
+    /// rows, as a fallback does after hinted handoff.
     HintAndDelete(Row<'static>, bool),
+    /// Sets the flush version of this database to this timestamp.
     Flush(u8, u64),
+    /// Rehashes about this many dirty segments.
     Refresh(usize),
+    /// Checks the digest of this range.
     Digests(PrefixRange),
     Compact,
-    /// The process is killed. On an in-memory disk power fails too, and this many unsynced batches survive.
+    /// The process is killed. An in-memory disk also simulates a power failure, in which only this many of
+    /// the unsynced batches survive.
     Crash(usize),
     Sync,
 }
@@ -314,7 +330,8 @@ fn any_key() -> impl Strategy<Value = KeyRef<'static>> {
     (0..2u8, 0..KEYS.len()).prop_map(|(db, key)| KeyRef::new(db, KEYS[key]))
 }
 
-/// A random row. Its version is derived from its content, so equal versions are the same row.
+/// A random row. Its version is derived from its content, so two rows of a key that have the same version are
+/// identical.
 fn any_row() -> impl Strategy<Value = Row<'static>> {
     (any_key(), 0..4u64, 0..12u64, 0..3u64).prop_map(|(key, kind, hlc, node)| {
         let expiry = (hlc % 3 == 0 && kind == 1).then_some(UnixMillis(hlc * 100));
@@ -442,8 +459,8 @@ proptest! {
     }
 }
 
-/// Some threads commit, delete and flush while others hash. The trees must miss no row afterward, nor after
-/// reopening.
+/// Three threads commit rows, delete keys and flush the database, while two other threads rehash the trees.
+/// The store is then reopened, and its trees must reflect every row.
 fn stress(disk: &Disk) {
     const COMMITS: u64 = 1_500;
     let store = disk.open();

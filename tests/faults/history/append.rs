@@ -1,8 +1,10 @@
 //! List-append transactions, run with MULTI or as Lua scripts, and checked for strict serializability.
 //!
-//! Follows Elle (Kingsbury and Alvaro, 2020): elements are unique, so a list reveals the order of its
-//! versions and the writer of each. Unlike Elle, the checker takes the version order from the final read
-//! alone, and reports one cycle per key group without classifying it.
+//! The method is that of the Elle checker (Kingsbury and Alvaro, 2020). Every appended element is unique, so
+//! a list reveals the order in which its versions were written, and which transaction wrote each version.
+//! Unlike Elle, the checker takes the version order from the final read alone, and reports at most one
+//! dependency cycle per key group (see [`Workload`]), without determining which kind of anomaly the cycle
+//! represents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +29,8 @@ pub(super) struct ListAppend;
 #[derive(Debug)]
 pub(super) struct Transaction {
     by_script: bool,
-    /// A key, and the element to append to it or `None` to read it.
+    /// Each step consists of the index of a key and an element to append to that key. A step whose element is
+    /// `None` reads the key instead.
     steps: Vec<(usize, Option<i64>)>,
 }
 
@@ -126,7 +129,8 @@ impl Checker<'_> {
         self.violations.push((anomaly, format!("{:?}; final lists {:?}", self.history[index], self.lists)));
     }
 
-    /// Checks that each element has a writer and occurs once, and adds the write-write edges.
+    /// Checks that each element of the final lists was appended by some transaction and occurs only once.
+    /// Adds the write-write dependencies to the graph.
     fn check_final_lists(&mut self) {
         for (key, list) in self.lists.iter().enumerate() {
             let mut seen = BTreeSet::new();
@@ -145,7 +149,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Checks that the final lists contain all or none of a transaction's appends, as its outcome requires.
+    /// Checks that the final lists contain either all or none of a transaction's appends: all if it was
+    /// acknowledged, and none if it was rejected.
     fn check_atomicity(&mut self, index: usize) {
         let Operation { input, outcome, .. } = &self.history[index];
         let (present, missing): (Vec<_>, Vec<_>) =
@@ -160,7 +165,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Checks that each step saw a prefix of the final list, and adds the write-read and read-write edges.
+    /// Checks that each step saw a prefix of the final list, and adds the write-read and read-write
+    /// dependencies to the graph.
     fn check_replies(&mut self, index: usize) {
         let Operation { input, outcome: Ok(replies), .. } = &self.history[index] else { return };
         let mut lengths = BTreeMap::new();
@@ -218,7 +224,8 @@ mod tests {
     use super::super::workload::anomalies;
     use super::{Anomaly, Failure, ListAppend, Op, Operation, Transaction, Workload};
 
-    /// Parses `x+7:1`, which appends 7 to `x` and returns length 1, and `y=78`, which reads [7, 8] from `y`.
+    /// Builds an acknowledged transaction from the space-separated steps in `text`. For example, the step
+    /// `x+7:1` appends 7 to `x` and returns the length 1, and the step `y=78` reads `[7, 8]` from `y`.
     fn ok(invoked: u64, completed: u64, text: &str) -> Op {
         let parse = |step: &str| {
             let key = usize::from(step.starts_with('y'));

@@ -6,7 +6,8 @@ use super::workload::{Anomaly, Operation, Violation, Workload};
 use crate::rng::Rng;
 
 const ACCOUNTS: usize = 5;
-/// Uses GET and SET, because INCRBY would preserve the total even without isolation.
+/// The script of a transfer. It uses GET and SET, because INCRBY would preserve the total even without
+/// isolation.
 const SCRIPT: &str = "
     redis.call('SET', KEYS[1], (redis.call('GET', KEYS[1]) or 0) - ARGV[1])
     redis.call('SET', KEYS[2], (redis.call('GET', KEYS[2]) or 0) + ARGV[1])";
@@ -33,7 +34,7 @@ impl Workload for Bank {
             return Request::ReadAll;
         }
         let accounts = rng.shuffled((0..ACCOUNTS).collect());
-        // Amounts are unique, so that two errors are unlikely to cancel out.
+        // Amounts are unique, so that two anomalies are unlikely to cancel each other out in the total.
         Request::Transfer {
             by_script: rng.pick(&[false, true]),
             from: accounts[0],

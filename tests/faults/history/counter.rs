@@ -1,4 +1,5 @@
-//! One counter, incremented by INCR and optionally by a script that uses GET and SET, and read by plain GET.
+//! A workload on a single counter. Clients increment it with INCR, and read it with a plain GET. Optionally,
+//! some increments use a Lua script that calls GET and SET instead.
 
 use std::collections::BTreeMap;
 

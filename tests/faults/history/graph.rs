@@ -44,7 +44,7 @@ impl Graph {
         Some(self.shortest_cycle_through(start))
     }
 
-    /// Depth-first search from `vertex`.
+    /// Searches depth-first from `vertex`, and returns a vertex that lies on a cycle, if it finds one.
     fn vertex_on_cycle(&self, vertex: usize, marks: &mut [Mark]) -> Option<usize> {
         match marks[vertex] {
             Mark::OnPath => Some(vertex),
@@ -58,7 +58,8 @@ impl Graph {
         }
     }
 
-    /// Breadth-first search, because the cycle that depth-first search finds can be too long to read.
+    /// Finds the shortest cycle through `start` by breadth-first search. The cycle that the depth-first
+    /// search found can be too long for a person to follow in a failure report.
     fn shortest_cycle_through(&self, start: usize) -> Vec<(usize, Dependency)> {
         let mut predecessors = BTreeMap::new();
         let mut queue = VecDeque::from([start]);

@@ -2,7 +2,7 @@
 //!
 //! Clients at every node run the [`append`], [`bank`] and [`counter`] workloads while a seeded schedule
 //! injects faults. The [`recorder`] stores each operation's invocation time, completion time and outcome, and
-//! each workload then checks its history. The seed fixes the schedule, but not the interleaving of
+//! each workload then checks its history. The seed determines the schedule, but not the interleaving of
 //! operations.
 
 mod append;
@@ -30,7 +30,7 @@ use workload::Anomaly;
 const FAULT_FREE_TIME: Duration = Duration::from_millis(700);
 /// How long clients run at full speed before each fault.
 const BURST_TIME: Duration = Duration::from_millis(200);
-/// Repetitions of the schedule in a long run.
+/// How many times a long run injects each of a scenario's faults.
 const LONG_RUN_ROUNDS: usize = 6;
 
 #[derive(Clone, Copy, Debug)]
@@ -59,7 +59,8 @@ struct Scenario {
     permitted: &'static [Anomaly],
 }
 
-/// Repeats the crash of all nodes, because few crashes fall between the two phases of a commit.
+/// Crashes of single nodes and of all nodes, at STRICT QUORUM. `KillAll` is listed six times, to raise the
+/// chance that a crash falls between the two phases of a commit.
 const STRICT_CRASHES: Scenario = Scenario {
     nodes: 3,
     level: Some("QUORUM STRICT"),
@@ -77,7 +78,8 @@ const STRICT_CRASHES: Scenario = Scenario {
     permitted: &[],
 };
 
-/// The longer partition outlasts the request timeout.
+/// Crashes and network partitions at STRICT QUORUM. The longer of the two partitions lasts longer than the
+/// request timeout.
 const STRICT_PARTITIONS: Scenario = Scenario {
     nodes: 5,
     level: Some("QUORUM STRICT"),
@@ -92,7 +94,8 @@ const STRICT_PARTITIONS: Scenario = Scenario {
     permitted: &[],
 };
 
-/// Two sloppy quorums need not overlap, so a plain GET may miss a write while fallbacks are in use.
+/// Faults of one node at a time, at the default level, SLOPPY QUORUM. Two sloppy quorums need not overlap, so
+/// a plain GET may miss a write while fallbacks are in use.
 const SLOPPY_SINGLE_FAULTS: Scenario = Scenario {
     nodes: 5,
     level: None,
@@ -120,7 +123,8 @@ impl Scenario {
                 scope.spawn(|| recorder.run(&counter::Counter { with_scripts: false })),
                 scope.spawn(|| recorder.run(&counter::Counter { with_scripts: true })),
             ];
-            // The scope waits for the clients, so they must also be stopped if a node fails to recover.
+            // Catch the panic that occurs if a node fails to recover, so that the clients are stopped in that
+            // case too. Otherwise `thread::scope` would wait for them forever.
             let injected = panic::catch_unwind(AssertUnwindSafe(|| {
                 for (fault, duration_ms) in schedule {
                     thread::sleep(FAULT_FREE_TIME);
@@ -149,7 +153,8 @@ impl Scenario {
     }
 }
 
-/// Injects `fault` into the first nodes of `order`.
+/// Injects `fault`. `order` lists all nodes in random order. The first one is the victim of a process fault,
+/// and a partition separates the first two from the rest.
 fn inject(fault: Fault, order: &[usize], cluster: &mut Cluster, network: Option<&Network>) {
     let victim = order[0];
     match fault {
@@ -157,8 +162,8 @@ fn inject(fault: Fault, order: &[usize], cluster: &mut Cluster, network: Option<
         Restart => assert!(cluster.nodes[victim].terminate().success()),
         Freeze => cluster.nodes[victim].freeze(),
         KillAll => {
-            // `kill` waits for the process to exit. Freezing first keeps the other nodes from reacting
-            // meanwhile.
+            // `kill` waits for the process to exit, so the nodes die one after another. Freeze all of them
+            // first, so that none can react to the death of another.
             cluster.nodes.iter().for_each(Node::freeze);
             cluster.nodes.iter_mut().for_each(Node::kill);
             for node in &order[1..] {

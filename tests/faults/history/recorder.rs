@@ -12,25 +12,29 @@ use crate::rng::Rng;
 use crate::support::eventually;
 
 /// The number of lanes. A lane consists of one client per node, and works on one key group (see [`Workload`])
-/// at a time. Transactions on one group conflict, so it takes several groups to have commits in different
-/// phases when a fault occurs.
+/// at a time. Transactions on the same key group conflict, so they commit one at a time. With several lanes,
+/// a fault hits several commits, each in a different phase.
 const LANES: usize = 4;
-/// The number of acknowledged operations after which a lane moves to a new key group. This bounds the size of
-/// the lists and the checkers' quadratic cost, and keeps the clients on a group for as long as a fault blocks
-/// its keys.
+/// The number of acknowledged operations after which a lane moves to a new key group. The limit keeps the
+/// lists of the `append` workload short, and bounds the running time of the checkers, which is quadratic in
+/// the number of operations on a group. Because failed operations do not count, the clients stay on a group
+/// for as long as a fault blocks its keys.
 const OPERATIONS_PER_GROUP: i64 = 400;
-/// The longest pause between two operations of a client, which keeps a small machine from being overloaded.
+/// The longest pause between two operations of a client. The pauses keep a small machine from being
+/// overloaded.
 const THINK_MS_MAX: u64 = 60;
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
-/// A history without acknowledged operations passes every check, so each kind of operation needs this many.
+/// The test fails unless at least this many operations of each kind were acknowledged, because a history
+/// without acknowledged operations would pass every check.
 const ACKNOWLEDGED_MIN: usize = 10;
+/// The maximum number of characters that are printed for the example of an anomaly.
 const EVIDENCE_CHARS_MAX: usize = 3000;
 
 type WorkloadOperation<W> = Operation<<W as Workload>::Input, <W as Workload>::Output>;
 
 pub(super) struct Recorder<'a> {
     pub(super) nodes: Vec<SocketAddr>,
-    /// See [`Session::connect`].
+    /// The arguments of `CONSISTENCY`, or `None` for the server's default.
     pub(super) level: Option<&'static str>,
     pub(super) seed: u64,
     pub(super) started: Instant,
@@ -66,8 +70,8 @@ impl Recorder<'_> {
         report
     }
 
-    /// Returns the operations of one client, each with the prefix of its key group. `acknowledged` counts per
-    /// lane.
+    /// Returns the operations of one client, each with the prefix of its key group. `acknowledged` holds the
+    /// number of acknowledged operations of each lane.
     fn run_client<W: Workload>(
         &self,
         workload: &W,
@@ -130,7 +134,7 @@ impl Recorder<'_> {
 #[derive(Default)]
 pub(super) struct Report {
     workload: &'static str,
-    /// Operations by label, then by outcome.
+    /// The number of operations, by their kind (see [`Workload::label`]) and then by their outcome.
     counts: BTreeMap<&'static str, BTreeMap<String, usize>>,
     violations: Vec<Violation>,
 }

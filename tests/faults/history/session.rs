@@ -1,4 +1,5 @@
-//! A client connection that classifies each failed request as certainly not executed, or of unknown outcome.
+//! A client connection that classifies each failed request as either certainly not executed, or possibly
+//! executed.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -6,7 +7,8 @@ use std::time::Duration;
 use crate::support::client::encode;
 use crate::support::{Client, Reply};
 
-/// Longer than the servers' request timeout and than any freeze.
+/// How long a client waits for a reply. This is longer than the servers' request timeout, and longer than any
+/// node stays frozen.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Why an operation was not acknowledged. The text is the error that the client received.
@@ -20,7 +22,8 @@ pub(super) enum Failure {
 
 pub(super) type Outcome<T> = Result<T, Failure>;
 
-/// Must be dropped after a [`Failure`]: a reply may be outstanding, or a MULTI or WATCH may be open.
+/// A client connection. It must be dropped after a [`Failure`], because a reply may be outstanding, or a
+/// MULTI or WATCH may be open.
 pub(super) struct Session(Client);
 
 impl Session {
@@ -36,7 +39,8 @@ impl Session {
         self.call(command.split(' '))
     }
 
-    /// Runs a command that cannot write by itself, so that any failure is [`Failure::Rejected`].
+    /// Runs a command that does not change any data, such as a read or a command that is only queued after
+    /// MULTI. Any failure is therefore reported as [`Failure::Rejected`].
     pub(super) fn run_read_only(&mut self, command: &str) -> Outcome<Reply> {
         self.run(command)
             .map_err(|(Failure::Rejected(error) | Failure::Unknown(error))| Failure::Rejected(error))
@@ -49,7 +53,8 @@ impl Session {
 
     /// Runs `commands` between MULTI and EXEC, and returns their replies.
     ///
-    /// Does not pipeline: if the server rejected MULTI, it would execute the pipelined commands individually.
+    /// The commands are not pipelined: if the server rejected MULTI, it would execute the pipelined commands
+    /// individually.
     pub(super) fn multi(&mut self, commands: impl IntoIterator<Item = String>) -> Outcome<Vec<Reply>> {
         self.run_read_only("MULTI")?;
         for command in commands {

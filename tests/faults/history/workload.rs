@@ -9,7 +9,7 @@ use crate::rng::Rng;
 /// Generates, executes and checks the operations on one *key group*: the keys that share a prefix.
 ///
 /// No operation spans two groups. Each group is therefore one linearizable object, and can be checked
-/// independently (locality; Herlihy and Wing, 1990).
+/// independently (this is the locality property of linearizability; Herlihy and Wing, 1990).
 pub(super) trait Workload: Sync {
     type Input: Debug + Send;
     type Output: Debug + Send;
@@ -22,15 +22,15 @@ pub(super) trait Workload: Sync {
     /// The name under which the report counts `input`.
     fn label(input: &Self::Input) -> &'static str;
     fn execute(session: &mut Session, prefix: &str, input: &Self::Input) -> Outcome<Self::Output>;
-    /// Checks one group. The last operation is an acknowledged final read, invoked after all others
-    /// completed.
+    /// Checks the history of one key group. Its last operation is an acknowledged final read, which was
+    /// invoked after all other operations had completed.
     fn check(history: &[Operation<Self::Input, Self::Output>]) -> Vec<Violation>;
 }
 
 /// One entry of a history. Times are measured from the start of the run, on the test's monotonic clock.
 #[derive(Debug)]
 pub(super) struct Operation<I, O> {
-    #[expect(dead_code, reason = "printed as evidence")]
+    #[expect(dead_code, reason = "only read by `Debug`, when an anomaly is reported")]
     pub(super) node: usize,
     pub(super) invoked: Duration,
     pub(super) completed: Duration,
@@ -73,13 +73,13 @@ pub(super) enum Anomaly {
     WrongTotal,
     /// Two increments returned the same value.
     DuplicateReply,
-    /// A GET returned less than an increment that preceded it.
+    /// A GET returned a lower value than an earlier increment had returned.
     StaleRead,
-    /// A GET returned less than a GET that preceded it.
+    /// A GET returned a lower value than an earlier GET had returned.
     NonMonotonicRead,
 }
 
-/// An anomaly and its evidence.
+/// An anomaly, and a description of the operations that show it.
 pub(super) type Violation = (Anomaly, String);
 
 /// The distinct anomalies among `violations`, in declaration order.

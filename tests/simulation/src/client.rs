@@ -1,4 +1,6 @@
-//! Simulated clients. Each runs one step at a time through one node, and switches nodes after a failure.
+//! Simulated clients. A client works in *steps*: it sends one or several operations to its node, waits for
+//! their outcomes, and then pauses for a random *think time*. After a failure, it usually switches to another
+//! node.
 
 use gyre_cluster::coordinator::Tag;
 
@@ -17,6 +19,7 @@ pub(crate) struct Client {
     /// The node that the client is connected to.
     pub(crate) node: usize,
     pub(crate) worker: usize,
+    /// The tags (unique numbers) of the operations whose outcomes the client is waiting for.
     pub(crate) pending_tags: Vec<Tag>,
     /// Queued operations, which run before any new one is generated.
     pub(crate) queued: Vec<PlannedOperation>,
@@ -38,8 +41,9 @@ impl Client {
         self.worker = random.index(WORKERS);
     }
 
-    /// Handles the end of an operation or of its connection. Retries the operation if that is safe, usually
-    /// on another node.
+    /// Handles the end of operation `tag`, or the loss of the connection on which it was sent. After a
+    /// success, queues any follow-up operations. After a failure, retries the operation if that is safe,
+    /// usually on another node.
     pub(crate) fn handle_outcome(
         &mut self,
         random: &mut Random,
@@ -95,8 +99,10 @@ impl Client {
     }
 }
 
-/// The follow-up operations after `action` succeeded as operation `tag`: release a lock, or write back or
-/// delete the merged siblings. Sometimes uses one context twice, as two client threads would.
+/// The operations that a client runs after `action` has succeeded as operation `tag`. The client releases the
+/// lock that it acquired, may remove the set member that it added, and may overwrite or delete the siblings
+/// that it read. Sometimes it sends the same removal twice, or writes twice with the same causal context, as
+/// two threads of one application might.
 fn follow_up(random: &mut Random, action: Action, tag: Tag) -> Vec<Action> {
     match action {
         Action::Acquire => vec![Action::Release { holder: tag }],

@@ -12,7 +12,8 @@ use crate::history::{Action, Key, KeyKind, Operation};
 use crate::queue::Micros;
 use crate::world::World;
 
-/// All clients of a node are modeled as one tracking client.
+/// The simulation treats all clients of a node as a single client that has enabled `CLIENT TRACKING`, and
+/// that has this ID.
 const TRACKING_CLIENT: ClientId = ClientId(1);
 
 /// The client-side cache entries, by node and key.
@@ -22,7 +23,8 @@ pub(crate) type CacheEntries = BTreeMap<(usize, usize), CacheEntry>;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CacheEntry {
     version: Version,
-    /// The time since which any read at STRICT QUORUM would have returned a newer version.
+    /// When the entry was first found to be stale, or `None` while it is fresh. An entry is stale if every
+    /// read at STRICT QUORUM would return a newer version.
     stale_since: Option<Micros>,
 }
 
@@ -34,7 +36,7 @@ fn is_cached(operation: &Operation, kind: KeyKind) -> bool {
 }
 
 impl World {
-    /// Starts tracking a read whose result the client will cache.
+    /// If the client will cache the result of `operation`, makes the node start tracking the key.
     pub(crate) fn begin_cached_read(&mut self, operation: &Operation) {
         let key = &self.plan.keys[operation.key];
         if self.plan.has_client_caching

@@ -1,5 +1,5 @@
-//! Group commit: writes the rows of one event-loop iteration to disk as a batch, then notifies the waiting
-//! operations.
+//! Batched commits: a worker writes the rows of one event-loop iteration to disk as a single batch, and then
+//! notifies the operations that wait for those rows.
 
 use gyre_cluster::coordinator::Ticket;
 use gyre_cluster::message::Reason;
@@ -16,7 +16,8 @@ use crate::queue::Micros;
 pub(crate) struct PendingCommit {
     pub(crate) batch: Batch,
     pub(crate) waiters: Vec<CommitWaiter>,
-    /// A copy of the rows, for a planted bug that needs them.
+    /// A copy of the rows, by key name. Filled only if the enabled planted bug (a deliberate defect that
+    /// tests the checkers) needs them.
     pub(crate) rows: Vec<(Vec<u8>, Record)>,
     /// The keys and versions of the rows in the batch.
     pub(crate) row_ids: Vec<RowId>,
@@ -24,13 +25,16 @@ pub(crate) struct PendingCommit {
     pub(crate) hints: Vec<PendingHint>,
     /// Whether the batch's commit is scheduled.
     pub(crate) is_scheduled: bool,
+    /// The time at which the most recently scheduled commit completes. It may be in the future.
     pub(crate) last_commit_at: Micros,
 }
 
 /// An operation that waits for a row to be committed.
 pub(crate) struct CommitWaiter {
+    /// Tells the coordinator which of its requests the commit has completed.
     pub(crate) ticket: Ticket,
-    /// For a string write or a deletion, the key hash and the row's timestamp.
+    /// For a string write or a deletion, the hash of the key and the row's timestamp. After the commit, they
+    /// are used to check whether a newer read-modify-write of the key may have missed the row.
     pub(crate) register_write: Option<(u64, Hlc)>,
 }
 

@@ -25,15 +25,19 @@ use crate::network::{WORKERS, WorkerAddress};
 use crate::node::{Node, Process, node_id};
 use crate::queue::{MS, Micros};
 
-/// The worker whose links the control plane uses, and whose coordinator replays hints.
+/// The worker whose links the control plane uses, and whose coordinator *replays* hints: it sends the hinted
+/// key's record to the replica that missed a write.
 pub(crate) const CONTROL_WORKER: usize = 0;
 /// The maximum duration of a background job on a healthy disk.
 const JOB_TIME_MAX: Micros = 3 * MS;
-/// The server's default request timeout. A fallback waits twice this long before it replays its rows.
+/// The server's default request timeout. A fallback waits twice this long before it delivers the rows that it
+/// holds for another replica.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Marks the tags of hint replays. The lower bits hold the node's index, then a sequence number.
+/// This bit is set in the tag (the unique number) of each operation that the control plane starts: a hint
+/// replay, or the deletion of an expired key. The lower bits hold the node's index and a sequence number.
 const REPLAY_TAG_BIT: u64 = 1 << 63;
+/// The position of the node's index in such a tag. The bits below it hold the sequence number.
 const NODE_SHIFT: u32 = 40;
 
 /// The control plane of one process.
@@ -41,14 +45,16 @@ pub(crate) struct SimControlPlane {
     pub(crate) core: Control,
     /// The time of the next scheduled wakeup.
     wakeup_at: Option<u64>,
-    /// The hint replays in flight.
+    /// The target node and the hint of each replay in flight, by the sequence number in the replay's tag.
     replays: BTreeMap<u64, (NodeId, Hint)>,
+    /// The sequence number in the tag of the last operation that the control plane started.
     last_tag: u64,
-    /// The store state last reported to the workers.
+    /// The health of the store, as it was last reported to the workers.
     reported_store_state: StoreHealth,
 }
 
-/// The node that runs the hint replay `tag`, or `None` if `tag` is a client operation.
+/// The index of the node whose control plane started the operation `tag`, or `None` if no control plane
+/// started it.
 pub(crate) fn replaying_node(tag: Tag) -> Option<usize> {
     (tag.0 & REPLAY_TAG_BIT != 0).then_some(((tag.0 & !REPLAY_TAG_BIT) >> NODE_SHIFT) as usize)
 }
@@ -72,7 +78,8 @@ impl SimControlPlane {
             seeds: Vec::new(),
             bootstrap: None,
         };
-        // The initial effects are discarded. A failing disk is detected soon enough without them.
+        // The effects of `Control::new` log failures to read the disk. They are discarded, because the
+        // simulation soon detects a failing disk without them.
         let mut effects = Vec::new();
         let core = Control::new(options, Arc::clone(store), Arc::clone(clock), context, &mut effects);
         SimControlPlane {
@@ -101,7 +108,8 @@ impl Node {
         }
     }
 
-    /// Steps the control plane with `input`, executes its effects, and schedules its next wakeup.
+    /// Passes `input` to the control plane's core, executes the resulting effects, and schedules the core's
+    /// next wakeup.
     pub(crate) fn step_control(&mut self, env: &mut Env, input: ControlInput) {
         let context = self.control_context(env);
         let Some(Process { control, .. }) = &mut self.process else { return };
@@ -204,7 +212,8 @@ impl Node {
         }
     }
 
-    /// Installs a ring plan that the ring's owners have decided by Paxos.
+    /// Installs a ring plan (the layout of the ring and the state of any transition) that the ring's owners
+    /// have decided by Paxos.
     fn install_plan(&mut self, env: &mut Env, plan: Plan) {
         let Some(process) = &self.process else { return };
         if plan > process.topology.plan {
@@ -220,15 +229,15 @@ impl Node {
         let document;
         let mut message = Message::decode(bytes).expect("the control plane encodes valid messages");
         if let Message::Topology { .. } = message {
-            // Send the process's own topology, because a planted bug may have altered the control plane's
-            // copy.
+            // Send the process's own topology, because a planted bug (a deliberate defect that tests the
+            // checkers) may have altered the control plane's copy.
             document = topology.encode();
             message = Message::Topology { bytes: &document };
         }
         if let Message::Changes { changes, .. } = &mut message
             && let Some(changed_keys) = &mut changes.changes
         {
-            // Planted bug: omit the invalidations of repaired keys. Without the bug, the set is empty.
+            // Planted bug: omit the invalidations of repaired keys. Without the bug, `repaired` is empty.
             changed_keys.retain(|change| !repaired.contains(&KeyRef::new(change.db, &change.key).hash64()));
         }
         let at = WorkerAddress { node: self.index, worker: CONTROL_WORKER };
@@ -284,8 +293,8 @@ impl Node {
         }
     }
 
-    /// Whether this node has completed anti-entropy for all its slots with all their replicas since `clock`,
-    /// and no slot is marked for repair.
+    /// Whether this node has compared each of its slots with all other replicas of that slot by anti-entropy
+    /// since `timestamp`, and no slot is marked for repair.
     pub(crate) fn has_repaired_since(&self, ring: &Ring, timestamp: Hlc) -> bool {
         let Some(process) = &self.process else { return false };
         let is_marked = process.store.marked_slots().map_or(true, |marks| !marks.is_empty());
@@ -297,8 +306,8 @@ impl Node {
         !is_marked && (0..SLOTS).all(is_verified)
     }
 
-    /// Describes a record that is still on disk although it was deleted or expired at `clock`. Returns `None`
-    /// if there is none.
+    /// Describes a record that is still on disk although its key had been deleted or had expired by
+    /// `timestamp`. Returns `None` if there is no such record.
     pub(crate) fn describe_leftover_tombstone(&self, now: Micros, timestamp: Hlc) -> Option<String> {
         let page =
             self.with_store(|store| store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, true)).ok()?;

@@ -1,6 +1,6 @@
 //! The `--crash` scenario: two processes at a time are repeatedly killed and restarted a second later, with
 //! no other faults. Reads must observe every acknowledged write, even though the restarted nodes have missed
-//! some.
+//! some of those writes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,9 +16,10 @@ use crate::world::World;
 
 /// The time of the first crash.
 const FIRST_CRASH_AT: Micros = 10 * SECOND;
-/// The downtime: long enough for fallbacks to replace both nodes.
+/// How long a killed process stays down: long enough for fallbacks to replace both killed nodes.
 const DOWNTIME: std::ops::Range<Micros> = 500 * MS..1_500 * MS;
-/// The time between two crashes. Hints from the previous crash are often still pending.
+/// The time between two crashes. It is short enough that hints from one crash are often still undelivered at
+/// the next.
 const CRASH_GAP: std::ops::Range<Micros> = 4 * SECOND..16 * SECOND;
 /// The maximum number of stale reads listed in the report.
 const EXAMPLES_MAX: usize = 20;
@@ -62,7 +63,8 @@ impl World {
         if self.are_faults_stopped {
             return;
         }
-        // From now on, stale reads are counted instead of failing the run.
+        // From now on, the checkers no longer require sloppy reads to observe earlier writes. A stale read
+        // therefore does not fail the run, and `count_stale_reads` counts it afterward.
         self.checkers.record_unresponsive_peer();
         let first = self.env.random.index(self.plan.nodes);
         let second = (first + self.env.random.within(1..self.plan.nodes as u64) as usize) % self.plan.nodes;

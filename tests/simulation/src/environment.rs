@@ -25,7 +25,7 @@ use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, Queue};
 use crate::random::Random;
 
-/// The hint window is the grace period divided by this, as with the defaults.
+/// The ratio of `tombstone-grace` to `hint-window`. The default values of these settings have the same ratio.
 const GRACE_TO_HINT_WINDOW_RATIO: Micros = 24;
 
 /// The shared environment of all nodes.
@@ -35,24 +35,30 @@ pub(crate) struct Env {
     pub(crate) network: Network,
     /// Every row ever created.
     pub(crate) journal: Journal,
+    /// Checks that hinted handoff delivers every acknowledged row.
     pub(crate) handoff: HandoffChecker,
+    /// Checks that `WAIT` never counts more nodes than have stored a write.
     pub(crate) receipts: ReceiptChecker,
+    /// The enabled planted bug: a deliberate defect that tests the checkers.
     pub(crate) mutation: Option<Mutation>,
     /// See [`SimulationOptions::trace`](crate::SimulationOptions::trace).
     pub(crate) trace: Option<(f64, f64)>,
-    /// Keys on which a write has merged siblings since the world last checked.
+    /// The indices of the keys whose siblings were merged by a write. `World` passes them on to the checkers
+    /// after each event.
     pub(crate) merged_siblings: Vec<usize>,
     /// Whether clients use client-side caching.
     pub(crate) are_keys_tracked: bool,
-    /// The pending invalidations, by node.
+    /// Invalidations of client-side cache entries that are not yet delivered, each with the index of the node
+    /// whose clients will receive it.
     pub(crate) invalidations: Vec<(usize, Invalidation)>,
     /// Operations that have ended and whose clients are not yet notified.
     pub(crate) finished_operations: Vec<(Tag, Outcome)>,
     /// The incarnation of each node's process, as sent in its handshake.
     pub(crate) incarnations: Vec<u64>,
     pub(crate) node_indices: BTreeMap<NodeId, usize>,
-    /// The initial topology document, and its rings.
+    /// The cluster's initial topology.
     pub(crate) topology: Arc<Topology>,
+    /// The rings of the initial topology.
     pub(crate) rings: Rings,
     /// How often a node marked a peer as down.
     pub(crate) peers_marked_down: u64,
@@ -60,7 +66,7 @@ pub(crate) struct Env {
     pub(crate) link_stalls: u64,
     /// How often a disk was found full.
     pub(crate) disks_filled: u64,
-    /// Whether at most a minority of wall clocks is ever wrong by more than the allowed drift.
+    /// Whether a majority of the wall clocks stays within the allowed clock drift throughout the run.
     pub(crate) are_most_clocks_correct: bool,
     /// How often a node used a time far from the true time, although most clocks were correct.
     pub(crate) undetected_clock_errors: u64,
@@ -72,8 +78,10 @@ pub(crate) struct Env {
     pub(crate) grace: Option<Micros>,
     /// The slots that have keys.
     pub(crate) slots: Vec<Slot>,
-    /// For each slot, the highest GC watermark up to which some replica hides deleted and expired rows.
+    /// For each slot, the highest GC watermark that any of its replicas has used to hide deleted and expired
+    /// keys from reads.
     gc_watermark: BTreeMap<Slot, Hlc>,
+    /// Keys whose rows tombstone GC has removed.
     pub(crate) keys_purged: u64,
     /// The settings of all nodes.
     pub(crate) settings: ControlSettings,
@@ -85,13 +93,14 @@ pub(crate) struct Env {
     pub(crate) repair_sessions: u64,
     /// Rows that anti-entropy sessions sent.
     pub(crate) rows_repaired: u64,
-    /// Whether idle workers check their links, as they do in the server.
+    /// Whether idle workers wake up periodically to check their links for stalls, as they do in the server.
     pub(crate) has_idle_ticks: bool,
     /// The number of commits per thousand that are slow.
     slow_commits_per_mille: u64,
-    /// The ring plan decided for each epoch.
+    /// The ring plan (the layout of the ring and the state of any transition) that was decided for each
+    /// epoch.
     ring_plans: BTreeMap<u64, RingPlan>,
-    /// Whether two nodes use different plans for the same epoch.
+    /// Whether two nodes have adopted different ring plans for the same epoch, which is a violation.
     pub(crate) has_conflicting_plans: bool,
 }
 
@@ -137,7 +146,8 @@ impl Env {
         }
     }
 
-    /// The rings of `plan`. Reuses those of the initial plan, which is the common case.
+    /// The rings that are derived from `plan`. Usually `plan` is the initial ring plan, and then the rings
+    /// that were built at the start are reused.
     pub(crate) fn rings(&self, plan: &RingPlan) -> Rings {
         if *plan == self.topology.plan { self.rings.clone() } else { plan.rings() }
     }
@@ -148,13 +158,15 @@ impl Env {
         self.has_conflicting_plans |= first_plan != plan;
     }
 
-    /// Records that a replica hides deleted and expired rows up to the GC watermark `clock`.
+    /// Records that a replica of `slot` now hides the keys that had been deleted or had expired by
+    /// `timestamp`.
     pub(crate) fn raise_gc_watermark(&mut self, slot: Slot, timestamp: Hlc) {
         let gc_watermark = self.gc_watermark.entry(slot).or_default();
         *gc_watermark = timestamp.max(*gc_watermark);
     }
 
-    /// The highest GC watermark up to which some replica of `slot` hides deleted and expired rows.
+    /// The highest GC watermark that any replica of `slot` has used to hide deleted and expired keys from
+    /// reads.
     pub(crate) fn gc_watermark(&self, slot: Slot) -> Hlc {
         self.gc_watermark.get(&slot).copied().unwrap_or_default()
     }

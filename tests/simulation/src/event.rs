@@ -17,19 +17,20 @@ use crate::queue::{Micros, Queue};
 pub(crate) enum Event {
     /// A message arrives.
     Packet(Packet),
-    /// The owner of a long-idle link closes it, if it is still idle.
+    /// The owner of a link closes it if its messages are still stalled.
     LinkTimeout { link: LinkIndex, connection: u32 },
     /// The owner of a link detects that the link is down.
     LinkBroken { link: LinkIndex, connection: u32 },
     /// The owner of a disconnected link tries to reconnect.
     Dial { link: LinkIndex },
-    /// A worker-local event. Ignored if the node has restarted since it was scheduled.
+    /// An event of the worker `at`. It is ignored if the node's process has stopped since the event was
+    /// scheduled, which shows in a different `generation` (the node's count of starts and stops).
     Worker { at: WorkerAddress, generation: u32, payload: WorkerEvent },
-    /// A node-local event. Ignored if the node has restarted since it was scheduled.
+    /// An event of a whole node. Like a worker's event, it is ignored if the node's `generation` has changed.
     Node { node: usize, generation: u32, payload: NodeEvent },
     /// A client's operation reaches its node.
     Invoke { node: usize, tag: Tag },
-    /// A client takes its next step.
+    /// A client sends its next operation, or several at once.
     ClientStep { client: usize },
     /// A client's timeout for an operation expires.
     ClientTimeout { tag: Tag },
@@ -44,7 +45,8 @@ pub(crate) enum Event {
 pub(crate) enum WorkerEvent {
     /// The worker's batch has reached the disk.
     Commit,
-    /// Planted bug: the operations that wait for the batch are notified too early.
+    /// Planted bug (a deliberate defect that tests the checkers): the operations that wait for the batch are
+    /// notified too early.
     EarlyAcknowledgment,
     /// A timer of the worker's coordinator is due.
     Tick { at: u64 },
@@ -69,8 +71,8 @@ pub(crate) enum NodeEvent {
     Compact,
     /// The control plane's timer is due.
     Control { at: u64 },
-    /// All rows that the workers accepted before they began to reject requests from earlier ring epochs are
-    /// on disk.
+    /// The fence for `epoch` has taken effect: the workers reject requests from earlier ring epochs, and all
+    /// rows that they accepted before the fence are on disk.
     Fenced { epoch: u64 },
     /// A background job of the control plane has completed, after the given duration.
     Job { job: Box<StorageJob>, duration: Micros },
@@ -90,7 +92,8 @@ impl Event {
         }
     }
 
-    /// Adds this event to the hash of the event trace.
+    /// Adds this event to the hash of all events so far, which is used to check that two runs of one seed are
+    /// identical.
     pub(crate) fn add_to_trace_hash<E>(&self, queue: &mut Queue<E>) {
         let (kind, detail) = match self {
             Event::Packet(packet) => {
@@ -116,6 +119,7 @@ impl Event {
 }
 
 impl WorkerEvent {
+    /// A number that stands for this kind of event in the hash of all events.
     fn trace_code(&self) -> usize {
         match self {
             WorkerEvent::Commit => 1,

@@ -1,4 +1,4 @@
-//! Fault injection: the kinds of fault, their scheduling, and their recovery.
+//! Fault injection: the kinds of fault, and how each fault is scheduled, started and ended.
 
 use gyre_cluster::clock::CLOCK_DRIFT_MS_MAX;
 use gyre_storage::FsyncPolicy;
@@ -11,12 +11,13 @@ use crate::world::World;
 /// For this long after a clock is corrected, peers may still count it as wrong.
 const CLOCK_SUSPICION_TIME: Micros = 6 * SECOND;
 
-/// Kinds of fault that a plan chooses from.
+/// The kinds of fault. Each run enables a subset of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FaultKind {
     /// The network is partitioned into two sides.
     Partitions,
-    /// One side receives the other side's messages, but its own messages are blocked.
+    /// The network is partitioned in one direction only: one side receives the other side's messages, but
+    /// cannot send any to that side.
     OneWayPartitions,
     /// Two nodes cannot reach each other.
     PairPartitions,
@@ -34,17 +35,17 @@ pub(crate) enum FaultKind {
     RestartStorms,
     /// A process stops for a while (SIGSTOP).
     Pauses,
-    /// A wall clock is stepped by less than the allowed drift.
+    /// A wall clock is set forward or back by less than the allowed clock drift (`CLOCK_DRIFT_MS_MAX`).
     ClockSteps,
-    /// A wall clock is stepped by up to an hour, while most other clocks are correct.
+    /// A wall clock is set forward or back by up to an hour, but only while most other clocks are correct.
     ClockJumps,
-    /// A wall clock is stepped by up to an hour, regardless of the other clocks.
+    /// A wall clock is set forward or back by up to an hour, even if most clocks are then wrong.
     ClockStorms,
     /// A wall clock runs too fast or too slow.
     ClockDrifts,
     /// A disk fails to sync.
     SyncFailures,
-    /// A disk fails to write, or is full.
+    /// A disk has almost no free space, so that writes to it fail.
     FullDisks,
     /// A disk is many times slower.
     SlowDisks,
@@ -106,7 +107,7 @@ pub(crate) enum FaultEvent {
     Resume(usize),
     /// A clock is corrected.
     ResetClock(usize),
-    /// A disk recovers. A process that its failure had stopped is restarted.
+    /// A disk recovers. If the disk's failure had made the node's store fail, the process is restarted.
     RepairDisk(usize),
 }
 
@@ -158,6 +159,7 @@ impl World {
         self.env.queue.after(delay, Event::Fault(event));
     }
 
+    /// Chooses a random duration for a fault.
     fn duration(&mut self) -> Micros {
         self.env.random.log_uniform(self.plan.fault_duration.clone())
     }
@@ -280,7 +282,8 @@ impl World {
         let (durations, grace) = (self.plan.outage_durations.clone(), self.plan.grace.unwrap_or(HOUR));
         let mut duration = self.env.random.pick(&durations);
         if duration >= grace && !self.is_fully_replicated() {
-            // If the node expired now, data that only it holds would be lost.
+            // An outage this long would make the node an expired member, and the rows that only this node
+            // holds would be lost. Choose a shorter outage.
             duration = self.env.random.pick(&durations).min(grace / 2);
         }
         if self.nodes.iter().all(|node| node.process.is_some()) {
@@ -320,12 +323,15 @@ impl World {
         }
     }
 
+    /// Sets the wall clock of `node` to a random offset of up to `offset_max` from the true time, and
+    /// schedules its correction after `duration`.
     fn step_clock(&mut self, node: usize, offset_max: Micros, duration: Micros) {
         let now = self.env.queue.now();
         let target_offset = self.env.random.below(2 * offset_max) as i64 - offset_max as i64;
         let change = target_offset - self.nodes[node].clock.offset_us(now);
         if self.nodes[node].clock.offset_us(now).unsigned_abs() > CLOCK_DRIFT_MS_MAX * MS {
-            // The jump may correct the clock, but peers still hold measurements of the wrong one.
+            // The clock was wrong, and this change may correct it. Its peers still hold readings from before
+            // the change, so it counts as wrong for a while longer.
             self.clock_reset_at[node] = Some(now);
         }
         self.nodes[node].clock.jump(now, change);
@@ -338,7 +344,7 @@ impl World {
             return;
         }
         if !self.nodes[node].start(&mut self.env) {
-            // The disk prevents startup, so retry until it has recovered.
+            // A disk fault prevents the start, so retry until the disk has recovered.
             let delay = self.env.random.within(SECOND..3 * SECOND);
             self.schedule_fault(delay, FaultEvent::Start(node));
         }
@@ -357,12 +363,14 @@ impl World {
         self.schedule_fault(SECOND, FaultEvent::Start(node));
     }
 
-    /// Whether `node` may lose its unsynced data without violating the fsync policy's guarantee. Under
-    /// `everysec`, a row is safe unless all nodes that acknowledged it lose it within the same second. So no
-    /// other node may have lost rows since this node last synced, or be about to.
+    /// Whether the simulation may make `node` lose its unsynced data without violating the fsync policy's
+    /// guarantee. Under `everysec`, a row is safe unless all nodes that acknowledged it lose it within the
+    /// same second. So the loss is allowed only if no other node has lost rows since `node` last synced, and
+    /// no node is about to lose rows because of a failed sync.
     fn may_lose_unsynced_data(&self, node: usize) -> bool {
         if self.plan.grace.is_some() && !self.is_fully_replicated() {
-            // A node that is down may expire, and its data is then discarded.
+            // A node that is down may become an expired member, which discards its data. No other copy of a
+            // row may be lost as well.
             return false;
         }
         match self.plan.fsync {
@@ -387,8 +395,9 @@ impl World {
         2 * wrong < self.plan.nodes
     }
 
-    /// Whether `node` may lose its disk. At most one replica of a key may lose its data, so all disk losses
-    /// of a run hit the same node. The other replicas must form a majority.
+    /// Whether the simulation may make `node` lose its disk. At most one replica of a key may lose its data,
+    /// so all disk losses of a run hit the same node. Each key must also have at least three replicas, so
+    /// that the other replicas still form a majority.
     fn may_lose_disk(&self, node: usize) -> bool {
         let is_only_victim = self.disks_lost.iter().all(|other| *other == node);
         is_only_victim

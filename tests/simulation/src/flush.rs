@@ -14,10 +14,11 @@ use crate::node::Node;
 use crate::plan::FLUSHED_DATABASE;
 use crate::world::World;
 
-/// Distinguishes flushes from operations on keys.
+/// This bit is set in the tag (the unique number) of a flush, to distinguish it from operations on keys.
 const FLUSH_TAG_BIT: u64 = 1 << 62;
 
-/// For each key, the newest version known to be on enough replicas that a flush must delete it.
+/// The index of each key, with the newest version that was known to be on a quorum of its replicas when a
+/// flush started. The flush must delete that version.
 pub(crate) type KnownVersions = Vec<(usize, Version)>;
 
 impl World {
@@ -55,8 +56,8 @@ impl World {
 }
 
 impl Node {
-    /// Raises the flush version of `databases` in the node's topology document. Returns whether the document
-    /// was persisted.
+    /// Raises the flush version of `databases` in the node's topology. Returns whether the topology was
+    /// persisted.
     pub(crate) fn raise_flush_versions(
         &mut self,
         env: &mut Env,

@@ -1,6 +1,7 @@
-//! The `--freeze` scenario: one node or link becomes unresponsive, through a frozen process, a cut cable or a
-//! stalled connection. Clients of other nodes must be affected for at most a second, and each increment must
-//! be applied once.
+//! The `--freeze` scenario: one node or link at a time becomes unresponsive, because a process is paused, a
+//! network path is cut or a connection stalls. Such a period is called a *freeze*, and its end a *thaw*.
+//! Clients of the other nodes must be affected for at most a second, and each increment must be applied
+//! exactly once.
 
 use std::fmt;
 
@@ -18,24 +19,24 @@ const FIRST_FREEZE_AT: Micros = 10 * SECOND;
 const FREEZE_DURATION: std::ops::Range<Micros> = 500 * MS..12 * SECOND;
 /// The fault-free time between two freezes.
 const FREEZE_GAP: std::ops::Range<Micros> = 4 * SECOND..8 * SECOND;
-/// The deadline for detecting a freeze. After it, operations that another node can serve must succeed.
+/// How long the cluster may take to detect a freeze. An operation that starts later must succeed if a
+/// responsive node can serve it.
 const DETECTION_TIME_MAX: Micros = SECOND;
-/// The deadline for a partitioned node to reconnect. Before it, the node may already receive requests as a
-/// primary.
+/// How long a partitioned node may take to reconnect after a thaw. During this time, the node may already
+/// receive requests as a primary although it cannot reach the other replicas yet, so operations may fail.
 const RECONNECT_TIME_MAX: Micros = 3 * SECOND;
 
 /// A period in which a node or link was unresponsive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Freeze {
-    /// The frozen or partitioned node, whose own clients are affected too. `None` if only links were
-    /// affected.
+    /// The frozen or partitioned node, whose own clients stall with it. `None` if only links were affected.
     node: Option<usize>,
     started_at: Micros,
     ended_at: Micros,
 }
 
-/// The result of the scenario. Excludes the clients of a frozen or partitioned node, because they stall with
-/// it.
+/// The result of the scenario. The counts and the latency exclude the clients of a frozen or partitioned
+/// node, because those clients stall with their node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FreezeReport {
     /// The report of the whole run.
@@ -44,7 +45,7 @@ pub struct FreezeReport {
     pub freezes: u64,
     /// The number of completed operations.
     pub done: u64,
-    /// The number of failed operations that started within a second of a freeze.
+    /// The number of failed operations that started before a freeze or during its first second.
     pub failed_initially: u64,
     /// The number of operations that failed just after a freeze ended.
     pub failed_after_thaw: u64,

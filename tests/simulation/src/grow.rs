@@ -18,7 +18,8 @@ use crate::world::World;
 const JOIN_AT: Micros = 20 * SECOND;
 /// The duration of the partition.
 const PARTITION_DURATION: Micros = 60 * SECOND;
-/// The deadline for each transition step.
+/// How long the scenario waits for the ring transition to reach its `bridge` step, and then again for it to
+/// complete.
 const STEP_TIME_MAX: Micros = 15 * MINUTE;
 
 /// The result of the scenario.
@@ -30,10 +31,11 @@ pub struct GrowReport {
     pub nodes: (usize, usize),
     /// Seconds from the join request until all nodes use the new ring, including the partition.
     pub seconds: u64,
-    /// The mean traffic per node for the transition: Paxos messages, and bytes of topology documents.
+    /// The mean number of Paxos messages that a node sent during the transition.
     pub paxos_messages: f64,
+    /// The mean number of bytes that a node sent in topology messages during the transition.
     pub topology_bytes: f64,
-    /// The mean gossip bytes that a node sent per second and per member.
+    /// The mean number of gossip bytes that a node sent per second, divided by the number of members.
     pub gossip_bytes: f64,
 }
 
@@ -72,8 +74,9 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
 }
 
 impl World {
-    /// Runs until the predicate holds on every node. It receives the transition step and the number of ring
-    /// owners.
+    /// Runs the simulation until `is_reached` returns `true` for every running node. Its arguments are the
+    /// step of that node's ring transition (`None` if there is no transition) and the number of owners of
+    /// that node's ring.
     fn run_until_ring(
         &mut self,
         is_reached: impl Fn(Option<TransitionPhase>, usize) -> bool,

@@ -16,19 +16,19 @@ use crate::queue::{Micros, SECOND};
 pub(crate) enum KeyKind {
     /// Blind writes, deletions and reads.
     Register,
-    /// Blind writes with an expiry, changes of the expiry, reads.
+    /// Blind writes with an expiry, changes of the expiry, deletions and reads.
     Expiring,
     /// Increments and reads.
     Counter,
-    /// APPENDs of distinct tags, and reads.
+    /// Reads, and APPENDs that each add the operation's tag to the value.
     Log,
     /// SET NX, and deletion by the lock holder.
     Lock,
     /// All operations on strings without an expiry, at STRICT QUORUM.
     String,
-    /// Writes and deletions with contexts, and reads.
+    /// Writes and deletions with causal contexts, and reads.
     Siblings,
-    /// Members are added and removed.
+    /// Additions and removals of set members, and reads.
     Set,
     /// A list that is nearly empty: elements are pushed and popped.
     Queue,
@@ -105,18 +105,18 @@ pub(crate) enum Action {
     /// VC.GET.
     GetSiblings,
     /// VC.SET of a value that contains the operation's tag, with an optional TTL in milliseconds. Uses the
-    /// context that operation `from` returned, or none.
+    /// causal context that operation `context_from` returned, or no context if that field is `None`.
     SetSibling {
         context_from: Option<Tag>,
         ttl_ms: Option<u64>,
     },
-    /// VC.DEL with the context that operation `from` returned.
+    /// VC.DEL with the causal context that operation `context_from` returned.
     DeleteSiblings {
         context_from: Tag,
     },
     /// SADD of the operation's tag.
     AddMember,
-    /// SREM of the member that operation `of` added.
+    /// SREM of the member that operation `added_by` added.
     RemoveMember {
         added_by: Tag,
     },
@@ -164,7 +164,8 @@ pub(crate) enum OperationStatus {
 #[derive(Clone, Debug)]
 pub(crate) struct Operation {
     pub(crate) tag: Tag,
-    /// `None` for the simulation's own operations, which run after the cluster is quiescent.
+    /// The index of the client. `None` for the reads that the simulation itself runs in its final checks,
+    /// after all clients have stopped.
     pub(crate) client: Option<usize>,
     pub(crate) node: usize,
     pub(crate) worker: usize,
@@ -175,43 +176,47 @@ pub(crate) struct Operation {
     pub(crate) started_at: Option<Micros>,
     pub(crate) ended_at: Option<Micros>,
     pub(crate) status: OperationStatus,
-    /// The expiry it sets, in Unix milliseconds.
+    /// The expiry time that the operation sets, in Unix milliseconds.
     pub(crate) expiry_ms: Option<u64>,
-    /// The version of the row it wrote, or saw.
+    /// The version of the row that the operation wrote or read.
     pub(crate) version: Option<Version>,
-    /// The counter value that it observed.
+    /// The counter value that the operation observed.
     pub(crate) counter_value: Option<i64>,
-    /// The lower bound on what it must observe.
+    /// The oldest version and the lowest counter value that the operation may observe, given the operations
+    /// that had ended before it started.
     pub(crate) lower_bound: LowerBound,
-    /// The previously acknowledged version that it must supersede, if it is a blind write.
+    /// If the operation is a blind write, its version must be greater than this previously acknowledged one.
     pub(crate) must_supersede: Version,
-    /// This version and all older ones were flushed before it started, so it must not observe them.
+    /// This version and all older ones were deleted by a flush before the operation started, so the operation
+    /// must not observe them.
     pub(crate) flush_version: Version,
-    /// The lower bound on the siblings that it must observe.
+    /// The sibling writes and deletions that the operation must observe.
     pub(crate) sibling_bound: Option<Box<SiblingLowerBound>>,
-    /// The lower bound on the set or queue members that it must observe.
+    /// The additions and removals of set or queue elements that the operation must observe.
     pub(crate) element_bound: Option<Box<ElementLowerBound>>,
-    /// Whether only the key's own replicas count toward its quorum, so that it overlaps with other such
-    /// operations.
+    /// Whether only the key's own replicas count toward the operation's quorum, so that the quorum overlaps
+    /// with those of other such operations.
     pub(crate) has_strict_quorum: bool,
-    /// Whether a replica of its key lost rows while it ran, so that its result guarantees nothing.
+    /// Whether a replica of the key lost rows while the operation ran, so that the operation's result
+    /// guarantees nothing.
     pub(crate) is_tainted: bool,
     /// Whether the client has stopped waiting.
     pub(crate) is_abandoned: bool,
-    /// Planted bug: the operation was executed again after it got no reply.
+    /// Whether the operation was executed a second time after it timed out. Only the planted bug
+    /// `Mutation::ForwardedTwice` (a deliberate defect that tests the checkers) does that.
     pub(crate) is_repeated: bool,
 }
 
 impl Operation {
-    /// Marks that the operation may have used fallbacks, so it need not observe other operations or be
-    /// observed by them.
+    /// Records that the operation may have used fallbacks. It then need not observe other operations, and
+    /// they need not observe it.
     pub(crate) fn mark_sloppy(&mut self) {
         self.has_strict_quorum = false;
         (self.lower_bound, self.flush_version) = (LowerBound::default(), Version::ZERO);
         (self.sibling_bound, self.element_bound) = (None, None);
     }
 
-    /// Whether later operations may rely on what this operation read or wrote.
+    /// Whether the checkers may require later operations to observe what this operation read or wrote.
     pub(crate) fn can_be_relied_on(&self) -> bool {
         self.has_strict_quorum && !self.is_tainted
     }
@@ -251,7 +256,8 @@ impl History {
         self.pending.iter().map(|&tag| &self.operations[tag as usize])
     }
 
-    /// Taints the pending operations that a replica's data loss affects, which removes their lower bounds.
+    /// After a replica has lost data, sets `is_tainted` on the pending operations that `is_affected` selects,
+    /// and no longer requires them to observe any earlier write.
     pub(crate) fn taint(&mut self, is_affected: impl Fn(&Operation) -> bool) {
         for &tag in &self.pending {
             let operation = &mut self.operations[tag as usize];

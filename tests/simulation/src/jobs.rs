@@ -1,5 +1,5 @@
 //! Runs the control plane's background jobs on the simulated disk, reports their effects to the checkers, and
-//! injects planted bugs.
+//! injects planted bugs (deliberate defects that test the checkers).
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::mutation::{Distortion, Mutation};
 use crate::node::{Node, Process, node_id};
 use crate::queue::Micros;
 
-/// Planted bug: the Merkle tree of one in this many slots omits all keys.
+/// Under `Mutation::TreeMissesLeaf`, one slot in this many has a Merkle tree that omits all its keys.
 const OMITTED_SLOT_STRIDE: Slot = 4;
 
 impl Node {
@@ -60,7 +60,8 @@ impl Process {
                 }
                 result
             }
-            // Anti-entropy is still disabled, even for slots that are marked for repair.
+            // While the run has anti-entropy disabled, report that no slot is marked for repair. A marked
+            // slot would otherwise start a session.
             StorageJob::ReadMarks if env.repair_interval.is_none() => JobResult::MarksRead(Ok(Vec::new())),
             StorageJob::Repair { work_id, work } => {
                 let replica = InstrumentedStore { store, env: RefCell::new(env), stored: RefCell::default() };
@@ -97,8 +98,8 @@ impl Process {
         }
     }
 
-    /// Planted bug: the sweeping replica deletes an expired key by creating a new tombstone with its own
-    /// version.
+    /// Planted bug: the expiry sweeper replaces an expired value with a tombstone that has a new version,
+    /// instead of the version of the expired value.
     fn sweep_with_new_versions(&self, node: usize, sweep: &SweepRequest) {
         let mut batch = self.store.batch();
         for expired_row in self.store.expired(sweep.until, sweep.limit).unwrap_or_default() {
@@ -109,12 +110,13 @@ impl Process {
                 batch.push(&Row { key, cell: Cell::Register, version, expiry: None, body: Body::Tombstone });
             }
         }
-        // If the disk fails, the real sweeper makes no progress either.
+        // A disk error is ignored, because the real sweeper would make no progress either.
         let _ = self.store.commit(&mut batch);
     }
 }
 
-/// Planted bug: purges every tombstone that is old enough, without agreement from the other replicas.
+/// Planted bug: purges every tombstone that is older than `tombstone-grace`, without agreement from the other
+/// replicas.
 fn purge_by_age(store: &Store, env: &mut Env, wall: UnixMillis) {
     let cutoff = Hlc::from_millis(wall.0 - env.grace.unwrap_or_default() / 1_000);
     let gc_watermark = GcWatermark { hidden: cutoff, counted: cutoff, purged: cutoff };
@@ -143,10 +145,12 @@ impl Distortion {
     }
 }
 
-/// A node's store, instrumented for the checkers.
+/// A node's store as anti-entropy sees it. This wrapper checks each received row against the journal of all
+/// rows ever created, and injects `Mutation::TreeMissesLeaf`.
 struct InstrumentedStore<'a> {
     store: &'a Store,
     env: RefCell<&'a mut Env>,
+    /// The rows that were stored through this wrapper, each with the name of its key.
     stored: RefCell<Vec<(Vec<u8>, Record)>>,
 }
 

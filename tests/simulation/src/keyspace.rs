@@ -1,4 +1,5 @@
-//! Checks SCAN and DBSIZE on the quiescent cluster: each live key is returned once and counted once.
+//! Checks SCAN and DBSIZE at the end of a run, when the clients have stopped and the replicas have converged:
+//! each live key must be returned once and counted once.
 
 use std::collections::BTreeSet;
 
@@ -15,17 +16,19 @@ use crate::network::WORKERS;
 use crate::shell::SimShell;
 use crate::world::World;
 
-/// The tag of scans and counts, distinct from those of key operations. Only one is in flight at a time.
+/// The tag (the operation number) that all scans and counts use. No operation on a key has this tag. They can
+/// share it because only one scan or count is in flight at a time.
 pub(crate) const KEYSPACE_TAG: Tag = Tag(1 << 61);
-/// A key that expires within this time of now may or may not be found, because the nodes' clocks differ
-/// slightly.
+/// A key whose expiry time is within this margin of the current time may or may not be found, because the
+/// nodes' clocks differ slightly.
 const EXPIRY_MARGIN_MS: u64 = 2_000;
 
 impl World {
     /// Scans and counts the keys of every database.
     pub(crate) fn check_keyspace(&mut self) -> Result<(), String> {
         if self.env.grace.is_some() {
-            // With tombstone GC, replicas advance their watermarks at different times.
+            // Skip the check in runs with tombstone GC. Replicas advance their GC watermarks at different
+            // times, so they need not agree on a key's record.
             return Ok(());
         }
         let databases: BTreeSet<u8> = self.plan.keys.iter().map(|key| key.db).collect();
@@ -49,7 +52,8 @@ impl World {
         Ok(())
     }
 
-    /// The keys of database `db` that are live at `when(now)`, in Unix milliseconds.
+    /// The names of the keys in database `db` that are live at a certain time. `adjust_time` computes that
+    /// time from the current one, both in Unix milliseconds.
     fn live_key_names(&self, db: u8, adjust_time: impl Fn(u64) -> u64) -> BTreeSet<String> {
         let at = UnixMillis(adjust_time(true_time_ms(self.env.queue.now())));
         let is_alive = |&(index, key): &(usize, &Key)| {

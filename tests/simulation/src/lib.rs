@@ -3,17 +3,18 @@
 //! and checkers validate what the clients observe. `docs/simulation.md` describes what is simulated and what
 //! is asserted.
 //!
-//! [`run_seed`] runs one seed. A plan derives the run's parameters from the seed. A world consists of nodes,
-//! each with a disk, a clock and possibly a running process. All events go through one queue, and the same
-//! seed produces the same events. Each operation has a unique number, its *tag*, which it embeds in the
-//! values that it writes. A *planted bug* ([`Mutation`]) is a deliberate defect that tests the checkers.
+//! [`run_seed`] runs one seed. It derives the run's parameters, called the *plan*, from the seed, and builds
+//! a *world* from them: the clients, the network and the nodes. Each node has a disk, a clock and possibly a
+//! running process. All events go through one queue, and the same seed produces the same events. Each
+//! operation has a unique number, its *tag*, and every value that an operation writes contains its tag. A
+//! *planted bug* ([`Mutation`]) is a deliberate defect that tests the checkers.
 
 #![expect(
     clippy::indexing_slicing,
     clippy::cast_possible_truncation,
     clippy::cast_possible_wrap,
     clippy::cast_sign_loss,
-    reason = "the harness uses only its own small numbers, and a panic fails the run"
+    reason = "all numbers are small and come from the simulation itself, and a panic fails the run"
 )]
 
 mod checkers;

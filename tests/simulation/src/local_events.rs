@@ -60,7 +60,8 @@ impl Node {
         match event {
             NodeEvent::Sync => {
                 if let Some(process) = &self.process {
-                    // After a failed sync the store rejects all writes, which the simulation detects later.
+                    // The error can be ignored here: after a failed sync the store rejects all writes, and
+                    // `World::check_disk` detects that.
                     let _ = process.store.sync();
                 }
                 self.schedule_sync(env);

@@ -21,7 +21,7 @@ struct Arguments {
     threads: usize,
     options: SimulationOptions,
     scenario: Option<Scenario>,
-    /// Whether to run all seeds, on one thread, instead of stopping at the first failure.
+    /// Whether to continue after a failing seed instead of stopping. The seeds then run on a single thread.
     keep_going: bool,
 }
 

@@ -1,5 +1,6 @@
-//! Each process's topology document, its propagation, and member expiry. Nodes reject an expired member,
-//! which learns of its expiry and rejoins empty.
+//! How a process stores its topology and exchanges it with other nodes, and how members expire. The other
+//! nodes reject connections from an expired member. That member thereby learns that it has expired, and
+//! rejoins with an empty store.
 
 use std::sync::Arc;
 
@@ -20,12 +21,13 @@ use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, SECOND};
 use crate::world::World;
 
+/// The key of the metadata record in which a store keeps the topology.
 const META_TOPOLOGY: &str = "topology";
-/// For this long after a node has returned, its peers may still expire it, because they have not noticed its
-/// return.
+/// For this long after a node has returned from an outage, its peers may still declare it expired, because
+/// they have not noticed its return yet.
 const RETURN_DETECTION_TIME_MAX: Micros = 60 * SECOND;
 
-/// The initial topology document, which lists all nodes.
+/// The initial topology, which lists all nodes as members. Only the first `plan.owners` nodes are owners.
 pub(crate) fn initial_topology(plan: &RunPlan, vnodes: u32) -> Arc<Topology> {
     let endpoint = |node| Endpoint::new(format!("node-{node}"), 6379);
     let member = |node| Member {
@@ -48,7 +50,7 @@ pub(crate) fn initial_topology(plan: &RunPlan, vnodes: u32) -> Arc<Topology> {
     Arc::new(topology)
 }
 
-/// Loads the topology document for a starting process of node `id`. Returns `None` if the disk fails.
+/// Loads the topology for a starting process of node `id`. Returns `None` if the disk fails.
 pub(crate) fn load_topology(store: &Store, id: NodeId, incarnation: u64, env: &Env) -> Option<Topology> {
     let stored = store.meta_get(META_TOPOLOGY).ok()?.and_then(|bytes| Topology::decode(&bytes).ok());
     let mut topology = stored.unwrap_or_else(|| (*env.topology).clone());
@@ -67,7 +69,8 @@ struct RejoinState {
 }
 
 impl Node {
-    /// Whether this node rejects messages from `peer` because it is an expired member.
+    /// Whether this node's topology lists `peer` as an expired member. If so, this node rejects messages from
+    /// `peer`.
     pub(crate) fn is_expired_member(&self, env: &Env, peer: usize) -> bool {
         let topology = self.process.as_ref().map(|process| &process.topology);
         topology.is_some_and(|topology| topology.is_expired(node_id(peer), env.incarnations[peer]))
@@ -77,14 +80,15 @@ impl Node {
     pub(crate) fn expire_member(&mut self, env: &mut Env, vote: ExpiryVote) {
         let Some(process) = &self.process else { return };
         let mut topology = process.topology.clone();
-        // Planted bug: the cluster proceeds without the member, but does not record its expiry.
+        // Planted bug (a deliberate defect that tests the checkers): tombstone GC proceeds without the
+        // member, but the topology does not record that the member has expired.
         let is_recorded = env.mutation != Some(Mutation::WatermarkNotAgreed);
         if is_recorded && topology.expire_member(vote.member, vote.incarnation) {
             self.install_topology(env, topology);
         }
     }
 
-    /// Merges a received topology document.
+    /// Merges a topology that was received from a peer into this node's topology.
     pub(crate) fn merge_topology(&mut self, env: &mut Env, bytes: &[u8]) {
         let Some(process) = &self.process else { return };
         let other = Topology::decode(bytes).expect("peers send valid topology documents");
@@ -129,8 +133,8 @@ impl Node {
         true
     }
 
-    /// Passes the topology document to the control plane. Under a planted bug, the document lists every down
-    /// node as expired.
+    /// Passes the topology to the control plane. Under [`Mutation::WatermarkNotAgreed`], the control plane
+    /// gets a distorted copy, which lists every unavailable peer as expired.
     pub(crate) fn publish_topology(&mut self, env: &mut Env) {
         let Some(process) = &self.process else { return };
         let (mut topology, ring) = (process.topology.clone(), Arc::clone(&process.rings.joint));
@@ -143,8 +147,8 @@ impl Node {
         self.step_control(env, ControlInput::Topology { topology: Box::new(topology), ring });
     }
 
-    /// Under [`Mutation::WatermarkNotAgreed`], updates the control plane's document when a peer goes down or
-    /// returns.
+    /// Under [`Mutation::WatermarkNotAgreed`], updates the control plane's distorted copy of the topology.
+    /// Called when a peer goes down or returns.
     pub(crate) fn republish_distorted_topology(&mut self, env: &mut Env) {
         if env.mutation == Some(Mutation::WatermarkNotAgreed) {
             self.publish_topology(env);
@@ -189,7 +193,9 @@ impl Node {
 }
 
 impl World {
-    /// Whether either node rejects the other as an expired member. If `owner` has expired, it is notified.
+    /// Whether a connection attempt from node `owner` to node `peer` fails because one of them considers the
+    /// other an expired member. If `peer` considers `owner` expired, the two exchange their topologies, so
+    /// that `owner` learns of its expiry.
     pub(crate) fn rejects_connection(&mut self, owner: usize, peer: usize) -> bool {
         let is_expired = self.nodes[peer].is_expired_member(&self.env, owner);
         if is_expired {
@@ -235,7 +241,8 @@ impl World {
         Err(format!("node {node} expired although it was down for only {} s", downtime / SECOND))
     }
 
-    /// Records the start of an outage when a process stops, or its end when the node has a link again.
+    /// If `is_down`, records that an outage of `node` starts, because its process has stopped. Otherwise
+    /// records that the outage ends, because the node has a link again.
     pub(crate) fn record_outage(&mut self, node: usize, is_down: bool) {
         let now = self.env.queue.now();
         match &mut self.outages[node] {

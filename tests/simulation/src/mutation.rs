@@ -1,8 +1,8 @@
 //! Planted bugs (mutations, as in mutation testing), each of which the checkers must detect.
 //!
-//! All of them are injected in the shell around the production cores: it acknowledges too early, reads from
-//! an old snapshot, requests a lower consistency level than the client did, and so on. The cores therefore
-//! need no test switches.
+//! All of them are injected in the shell around the production cores. For example, the shell acknowledges a
+//! row too early, reads from an old snapshot, or requests a lower consistency level than the client did. The
+//! cores therefore contain no test-only switches.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -39,7 +39,8 @@ pub enum Mutation {
     SweepAssignsVersions,
     /// The Merkle trees of some slots omit all keys.
     TreeMissesLeaf,
-    /// A node loses the dirty marks of its Merkle tree segments when its process is killed.
+    /// When its process is killed, a node loses the *dirty marks* that record which parts of its Merkle trees
+    /// must be rehashed.
     DirtyMarkLost,
     /// A node that has lost its disk reuses an earlier actor ID for counter cells.
     ActorReused,
@@ -55,18 +56,19 @@ pub enum Mutation {
     PurgedByAge,
     /// Tombstone GC removes only the tombstone, and leaves the older rows.
     TombstonePurgedAlone,
-    /// Replicas agree on GC watermarks without the replicas that are down.
+    /// The live replicas advance a GC watermark without the agreement of the replicas that are down.
     WatermarkNotAgreed,
     /// An expired member rejoins with its old data.
     ExpiredMemberKeepsData,
-    /// Replicas do not report that a row they store is superseded.
+    /// A replica that stores a row does not tell the coordinator that it may already hold a newer version of
+    /// the key.
     SupersededIgnored,
     /// A replica accepts the row of a read-modify-write without the compare-and-set check.
     CasConflictIgnored,
     /// The primary of a read-modify-write stores its row before any other replica has accepted it.
     PrimaryFirst,
-    /// A replica does not register its read-modify-writes, so the coordinator of a blind write never learns
-    /// that one with a later version may have missed the write.
+    /// A replica does not record the read-modify-writes that begin on a key. The coordinator of a blind write
+    /// therefore never learns that a read-modify-write with a later version may have missed its write.
     RmwUnmarked,
     /// After a primary failover, replicas still accept the former primary's write.
     OldPrimaryAccepted,
@@ -82,7 +84,7 @@ pub enum Mutation {
     RepairSkipsInvalidation,
     /// The primary of a read-modify-write on a collection does not wait for another replica to accept it.
     AcceptanceAssumed,
-    /// Participants prepare a transaction without validating its reads.
+    /// The participants of a transaction (the replicas of its keys) prepare it without validating its reads.
     ValidationSkipped,
     /// The coordinator of a transaction applies it before any participant has prepared.
     CoordinatorFirst,
@@ -94,11 +96,12 @@ pub enum Mutation {
     IntentDropped,
     /// A coordinator keeps waiting for a majority after a participant's rejection has made one impossible.
     RejectionIgnored,
-    /// The keys of a failed coordinator stay blocked for five seconds.
+    /// When the coordinator of a transaction fails, the transaction's keys stay blocked for five seconds.
     RecoveryDelayed,
     /// Replicas store an increment without the compare-and-set check.
     IncrementUnchecked,
-    /// Participants do not notice increments that a transaction has not read.
+    /// When participants validate a transaction, they do not notice that a counter was incremented after the
+    /// transaction read it.
     IncrementOverlooked,
     /// `WAIT` counts a replica that was sent the row of a read-modify-write, but has not acknowledged it.
     WaitOvercounts,
@@ -205,6 +208,7 @@ impl Mutation {
 
     /// The context that the client receives from a read that returned `context`.
     pub(crate) fn distort_context(mutation: Option<Mutation>, context: CausalContext) -> CausalContext {
+        // The event number in a `Dot` is a timestamp, so this widens a context by 500 ms.
         const EXTRA_EVENTS: u64 = Hlc::from_millis(500).0;
         match mutation {
             Some(Mutation::ContextIgnored) => CausalContext::default(),
@@ -241,15 +245,16 @@ impl FromStr for Mutation {
     }
 }
 
-/// How a planted bug distorts a node's store.
+/// How a planted bug distorts the behavior of a node's store. Each map is indexed by key name.
 pub(crate) enum Distortion {
     /// No distortion.
     None,
-    /// Reads return the record that arrived last, by key.
+    /// A read returns the row that arrived last for its key, whatever that row's version.
     LastArrivalWins(BTreeMap<Vec<u8>, Record>),
-    /// Reads return the record that was read first, by key.
+    /// A read returns the same record as the first read of its key did.
     StaleSnapshots(BTreeMap<Vec<u8>, Record>),
-    /// Reads are unaffected, but tombstone GC leaves behind these last values, by key.
+    /// Reads are unaffected, but when tombstone GC purges a key, the key's last value is written back to the
+    /// store. The map holds those values.
     OldValuesKept(BTreeMap<Vec<u8>, Record>),
 }
 
@@ -263,7 +268,8 @@ impl Distortion {
         }
     }
 
-    /// Whether [`Distortion::committed`] needs the rows.
+    /// Whether this distortion needs a copy of each committed row, which [`Distortion::record_committed`]
+    /// receives.
     pub(crate) fn needs_rows(&self) -> bool {
         matches!(self, Distortion::LastArrivalWins(_) | Distortion::OldValuesKept(_))
     }

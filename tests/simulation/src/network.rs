@@ -1,14 +1,16 @@
 //! The simulated network: links that deliver messages in order, late, or never.
 //!
-//! As in the server, each worker owns one link to every other node. It sends requests on that link, and the
-//! peer replies on it. A link models a TCP connection: messages arrive in order and once, or the link breaks
-//! and all messages in flight are lost. A lost packet appears as a delay of all later messages. There is no
-//! ordering between links. Unlike TCP, the network may also duplicate a message out of order (never a
-//! read-modify-write, a prepare or a ballot), which rows and replies must tolerate.
+//! As in the server, each worker opens one link to every other node, and is called the *owner* of that link.
+//! The owner sends requests on the link, and the peer replies on it. A link models a TCP connection: messages
+//! arrive in order and once, or the link breaks and all messages in flight are lost. A lost packet appears as
+//! a delay of all later messages. There is no ordering between links. Unlike TCP, the network may also
+//! deliver a second copy of a message, late and out of order, and the receiver must tolerate that. Requests
+//! that are not idempotent are never duplicated: for example, a read-modify-write, the prepare request of a
+//! transaction, or a Paxos ballot.
 //!
 //! One direction between two nodes can be blocked, and a single link can be frozen. Messages sent meanwhile
-//! are queued, as in a socket buffer, and delivered when the fault ends, unless the owner has closed the link
-//! by then.
+//! are *stalled*: they are queued, as in a socket buffer, and delivered when the fault ends, unless the owner
+//! has closed the link by then.
 
 use std::collections::VecDeque;
 
@@ -95,9 +97,9 @@ pub(crate) struct NetworkConditions {
     pub(crate) latency: Micros,
     /// The maximum random delay added to a typical message.
     pub(crate) jitter: Micros,
-    /// The number of messages per thousand that have tail latency.
+    /// The number of messages per thousand that get an additional delay, to model tail latency.
     pub(crate) tail_per_mille: u64,
-    /// The maximum additional delay of those messages.
+    /// The maximum of that additional delay.
     pub(crate) tail_delay_max: Micros,
     /// The number of packets per thousand that must be retransmitted.
     pub(crate) loss_per_mille: u64,
@@ -109,14 +111,16 @@ pub(crate) struct NetworkConditions {
 
 #[derive(Default)]
 struct Link {
-    /// The connection number, or 0 while the link is down.
+    /// The number of the current connection, or 0 while the link is down. Each reconnect gets a new number.
     connection: u32,
+    /// From the owner to the peer.
     outbound: Direction,
+    /// From the peer to the owner.
     inbound: Direction,
     /// Whether the peer has closed the link. The owner does not know that yet.
     is_closed_at_peer: bool,
     stall_detector: StallDetector,
-    /// Whether this connection is stalled, independently of the others between the same nodes.
+    /// Whether this link delivers nothing. The other links between the same nodes are not affected.
     is_frozen: bool,
 }
 
@@ -124,8 +128,9 @@ struct Link {
 struct Direction {
     /// The arrival time of the last message. No later message arrives earlier.
     last_at: Micros,
-    /// The packets that cannot be delivered now. `stalled_since` is when the stall began.
+    /// The packets that wait because the direction is blocked or the link is frozen.
     stalled: VecDeque<Packet>,
+    /// When the first of the `stalled` packets began to wait.
     stalled_since: Micros,
 }
 
@@ -155,7 +160,8 @@ pub(crate) struct Network {
     pub(crate) conditions: NetworkConditions,
     links: Vec<Link>,
     connections_opened: u32,
-    /// The number of active blocks on each direction, indexed by `from * nodes + to`.
+    /// For each direction between two nodes, the number of faults that currently block it. Indexed by
+    /// `from * nodes + to`.
     blocks: Vec<u16>,
     /// The latency multiplier of each direction.
     slowdown: Vec<u16>,
@@ -191,8 +197,8 @@ impl Network {
         }
         self.control_traffic.count(message);
         // Requests that are not idempotent rely on TCP's at-most-once delivery; no node ever retransmits one.
-        // Rejecting a compare-and-set guarantees that its row was not stored, and a duplicate could violate
-        // that.
+        // For example, a replica that rejects a compare-and-set guarantees that it has not stored the row,
+        // but it might later accept a duplicate of the request.
         let may_duplicate = match message {
             Message::Paxos { step, .. } => matches!(step, PaxosRequest::Decide(_)),
             Message::Rmw { .. } | Message::Cas { .. } => false,
@@ -204,8 +210,8 @@ impl Network {
         true
     }
 
-    /// Sends a reply from node `from` on the link that carried the request, whichever side owns it. Drops the
-    /// reply if the link is closed or full.
+    /// Sends a reply from node `from` on the link that carried the request, whether or not `from` owns that
+    /// link. Drops the reply if the link is closed or its send queue is full.
     pub(crate) fn respond(
         &mut self,
         queue: &mut Queue<Event>,
@@ -224,7 +230,8 @@ impl Network {
         self.transmit(queue, random, packet(link, connection, is_response, message, clock), true);
     }
 
-    /// Planted bug: delivers a forged acknowledgment from `to` to `from`.
+    /// For planted bugs (deliberate defects that test the checkers): makes worker `from` receive an
+    /// acknowledgment of `request` that node `to` never sent. Returns whether their link is open.
     pub(crate) fn forge_response(
         &mut self,
         queue: &mut Queue<Event>,
@@ -321,7 +328,7 @@ impl Network {
         None
     }
 
-    /// The stall detector that the owner of a link keeps for its peer.
+    /// The stall detector that the owner of `link` uses to notice that the peer has stopped responding.
     pub(crate) fn stall_detector(&mut self, link: LinkIndex) -> &mut StallDetector {
         &mut self.links[link.0 as usize].stall_detector
     }
@@ -345,12 +352,13 @@ impl Network {
         self.blocks[from * self.nodes + to] > 0
     }
 
+    /// Whether `packet` cannot be delivered now, because its direction is blocked or its link is frozen.
     fn is_stuck(&self, packet: &Packet) -> bool {
         let (from, to) = packet.direction(self.nodes);
         self.is_blocked(from, to) || self.links[packet.link.0 as usize].is_frozen
     }
 
-    /// Stalls the current connection of `link`.
+    /// Freezes `link`, so that its current connection delivers nothing.
     pub(crate) fn freeze(&mut self, link: LinkIndex) {
         self.links[link.0 as usize].is_frozen = true;
     }
@@ -370,12 +378,14 @@ impl Network {
         }
     }
 
-    /// Blocks the direction from `from` to `to`. Blocks are counted, so they can overlap.
+    /// Blocks the direction from node `from` to node `to`. Several faults can block one direction at the same
+    /// time, so the calls are counted.
     pub(crate) fn block(&mut self, from: usize, to: usize) {
         self.blocks[from * self.nodes + to] += 1;
     }
 
-    /// Removes one block. Sends the queued packets if it was the last.
+    /// Undoes one call of [`Network::block`]. If the direction is then no longer blocked, sends its queued
+    /// packets.
     pub(crate) fn unblock(&mut self, queue: &mut Queue<Event>, random: &mut Random, from: usize, to: usize) {
         let blocks = &mut self.blocks[from * self.nodes + to];
         *blocks = blocks.saturating_sub(1);
@@ -393,7 +403,7 @@ impl Network {
         }
     }
 
-    /// Sends the queued packets of both directions at the next TCP retransmission.
+    /// Sends the `waiting` packets after a random delay, which models the wait for TCP's next retransmission.
     fn release(&mut self, queue: &mut Queue<Event>, random: &mut Random, waiting: [VecDeque<Packet>; 2]) {
         for packets in waiting {
             let delay = RETRANSMIT_TIMEOUT + random.below(4 * RETRANSMIT_TIMEOUT);
@@ -426,7 +436,8 @@ impl Network {
         true
     }
 
-    /// Stops delivering requests on `link`. Returns when the last reply in flight reaches the owner.
+    /// Closes `link` on the peer's side, so that no more requests are delivered. Returns the time at which
+    /// the last reply in flight reaches the owner.
     pub(crate) fn close_at_peer(&mut self, link: LinkIndex) -> Micros {
         let link = &mut self.links[link.0 as usize];
         link.is_closed_at_peer = true;
@@ -453,7 +464,7 @@ impl Network {
     }
 
     /// Closes a link if its connection is still `connection`. Messages in flight are lost, and the owner
-    /// reconnects.
+    /// reconnects. Returns whether the link was closed.
     pub(crate) fn disconnect(
         &mut self,
         queue: &mut Queue<Event>,
@@ -484,7 +495,7 @@ impl Network {
     }
 
     /// Handles a stop of `node`. Its own links close immediately, and the owners of links to it detect the
-    /// failure within the given time.
+    /// failure within `detection_time_max`.
     pub(crate) fn node_stopped(
         &mut self,
         queue: &mut Queue<Event>,
@@ -508,7 +519,7 @@ impl Network {
         }
     }
 
-    /// The connection of a link; `None` if it is down.
+    /// The number of the current connection of `link`, or `None` if the link is down.
     pub(crate) fn connection(&self, link: LinkIndex) -> Option<u32> {
         Some(self.links[link.0 as usize].connection).filter(|&connection| connection != 0)
     }

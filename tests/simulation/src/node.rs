@@ -41,7 +41,8 @@ pub(crate) const SYNC_INTERVAL: Micros = SECOND;
 
 /// The key of the metadata record that counts the node's starts.
 pub(crate) const META_INCARNATION: &str = "incarnation";
-/// A low threshold, so that coordinators treat some sets and queues as large.
+/// Coordinators treat a record as large if it has more bytes than this. The value is low, so that some
+/// simulated sets and queues exercise the code for large records.
 const LARGE_BYTES: usize = 1_000;
 /// How often a node compacts superseded rows.
 const COMPACTION_INTERVAL: Range<Micros> = 20 * SECOND..90 * SECOND;
@@ -52,10 +53,10 @@ pub(crate) struct Node {
     pub(crate) disk: MemoryDisk,
     pub(crate) clock: WallClock,
     pub(crate) options: StoreOptions,
-    /// The number of starts and stops so far. Events carry it, so that those of an earlier process can be
-    /// ignored.
+    /// The number of starts and stops so far. Each event of this node carries the number, so that events that
+    /// were scheduled by an earlier process can be ignored.
     pub(crate) generation: u32,
-    /// Its latest incarnation, as the other nodes know it from the topology document.
+    /// The node's latest incarnation number, as the other nodes know it from the topology.
     pub(crate) incarnation: u64,
     pub(crate) process: Option<Process>,
     /// The end of the [startup delay](Store::startup_delay) of a process that is about to start.
@@ -67,13 +68,13 @@ pub(crate) struct Node {
     pub(crate) backlog: Vec<Event>,
     /// The latency multiplier of the disk.
     pub(crate) disk_slowdown: u64,
-    /// The highest time that the node has used, in Unix milliseconds.
+    /// The latest wall-clock time that the node has used so far, in Unix milliseconds.
     pub(crate) latest_wall_ms: u64,
 }
 
 /// The volatile state of a process, which is lost when it stops.
 pub(crate) struct Process {
-    /// The actor of the cells that it writes.
+    /// The actor that this process uses as the author of its counter and sibling cells.
     pub(crate) actor: gyre_cluster::actor::Actor,
     pub(crate) store: Arc<Store>,
     pub(crate) hlc: Arc<HybridClock>,
@@ -81,11 +82,13 @@ pub(crate) struct Process {
     pub(crate) locks: Locks,
     pub(crate) transactions: Arc<TransactionTable>,
     pub(crate) tracked_keys: TrackingTable,
-    /// Planted bug: the hashes of keys that were repaired on this node.
+    /// The hashes of the keys that were repaired on this node. Filled only under
+    /// [`Mutation::RepairSkipsInvalidation`].
     pub(crate) repaired_key_hashes: BTreeSet<u64>,
+    /// How the enabled planted bug (a deliberate defect that tests the checkers) distorts the store.
     pub(crate) distortion: Distortion,
     pub(crate) control: SimControlPlane,
-    /// The process's copy of the topology document.
+    /// The process's copy of the topology.
     pub(crate) topology: Topology,
     pub(crate) rings: Rings,
     pub(crate) workers: Vec<Worker>,
@@ -106,7 +109,8 @@ pub(crate) struct Worker {
     pub(crate) wakeup_at: Option<u64>,
 }
 
-/// The keys locked on a node.
+/// The keys that are locked on a node, by key hash. A waiter is identified by its worker's index and its
+/// operation.
 #[derive(Default)]
 pub(crate) struct Locks(BTreeMap<u64, LockedKey<(usize, OpId)>>);
 
@@ -141,7 +145,8 @@ impl Locks {
     }
 }
 
-/// The ID of node `index`. It is hashed like a random ID, so that tokens spread over the ring.
+/// The ID of node `index`. The index is hashed so that the ID looks random, as real IDs do, and the nodes'
+/// tokens spread over the ring.
 pub(crate) fn node_id(index: usize) -> NodeId {
     NodeId(crate::random::mix(index as u64 + 1) | 1)
 }
@@ -170,8 +175,8 @@ impl Node {
         self.process.is_some() && !self.is_paused
     }
 
-    /// Reschedules the start if the [startup delay](Store::startup_delay) has not elapsed. Returns whether it
-    /// did.
+    /// Reschedules the start if the [startup delay](Store::startup_delay) has not elapsed. Returns whether
+    /// the start was rescheduled.
     fn postpone_start(&mut self, env: &mut Env, store: &Store) -> bool {
         let now = env.queue.now();
         if self.starts_at.is_none() && env.mutation != Some(Mutation::ClockMarkForgotten) {
@@ -182,7 +187,8 @@ impl Node {
         self.starts_at.inspect(|&at| env.queue.at(at, Event::Fault(FaultEvent::Start(self.index)))).is_some()
     }
 
-    /// Starts the process. Returns `false` if a disk failure prevents it.
+    /// Starts the process, or schedules its start for the end of the startup delay. Returns `false` if a disk
+    /// failure prevents the start.
     pub(crate) fn start(&mut self, env: &mut Env) -> bool {
         let Ok(store) = Store::open_memory(&self.disk, &self.options).map(Arc::new) else { return false };
         if self.postpone_start(env, &store) {
@@ -201,7 +207,8 @@ impl Node {
         hlc.set_trusted(false);
         let now = env.queue.now();
         hlc.set_offset(self.clock.read_us(now).cast_signed() - now.cast_signed());
-        // The real server picks a random actor ID.
+        // The real server picks a random actor ID. The simulation derives one from the node ID and the
+        // incarnation number instead, so that it also differs on every start.
         let actor_seed =
             if env.mutation == Some(Mutation::ActorReused) { stored_incarnation } else { incarnation };
         let actor = (murmur3_128(&[id.0.to_be_bytes(), actor_seed.to_be_bytes()].concat()) >> 64) as u64;
@@ -250,7 +257,8 @@ impl Node {
         });
         env.incarnations[self.index] = incarnation;
         if self.is_expired_member(env, self.index) {
-            // The node stopped after it learned of its expiry, but before it rejoined empty.
+            // The node stopped after it learned that it is an expired member, but before it rejoined with an
+            // empty store.
             env.queue.after(0, Event::Fault(FaultEvent::Rejoin(self.index)));
         }
         self.step(env, 0, |core, _, now| core.recover_transactions(now));
@@ -261,6 +269,7 @@ impl Node {
         true
     }
 
+    /// Schedules a connection attempt from each worker to each peer.
     fn dial_all(&self, env: &mut Env) {
         for peer in (0..env.network.nodes).filter(|&peer| peer != self.index) {
             for worker in 0..WORKERS {
@@ -304,7 +313,8 @@ impl Node {
         self.disk.set_cold(has_cold_disk);
     }
 
-    /// The monotonic clock, and the wall time that the node uses.
+    /// The monotonic time and the wall-clock time on this node at the simulated time `now`. A running process
+    /// corrects the machine's wall clock if that disagrees with its peers' clocks.
     pub(crate) fn now(&mut self, now: Micros) -> Now {
         let mono = MonoMicros(now);
         let wall = self.process.as_ref().map(|process| process.hlc.at(mono).wall);
@@ -442,8 +452,9 @@ impl Node {
         self.step(env, worker, |core, shell, now| core.receive(shell, now, node_id(from), link, message));
     }
 
-    /// Planted bug: rewrites a transaction as if it had read this node's records, for all keys or only for
-    /// those with counter cells.
+    /// Planted bug: rewrites the encoded intent in `bytes` so that it passes validation on this node. For
+    /// each key, the digest of the record that the transaction read is replaced by the digest of this node's
+    /// record. With `is_for_counters_only`, only keys with counter cells are rewritten.
     fn forge_read_digests(&self, bytes: &[u8], is_for_counters: bool) -> Vec<u8> {
         let mut intent = Intent::decode(bytes).expect("a sent intent is well-formed");
         for part in &mut intent.parts {
@@ -488,9 +499,10 @@ fn lose_hints(store: &Store) {
     }
 }
 
-/// Increments and persists the node's incarnation, as the server does. Starts from the stored value or from
-/// `known`, whichever is greater; peers report `known` to a node that has lost its disk. Also returns the
-/// incarnation that the stored value alone would give.
+/// Increments and persists the node's incarnation number, as the server does. Starts from the stored number
+/// or from `known_to_peers`, whichever is greater; in a real cluster, peers report that number to a node that
+/// has lost its disk. Returns the new incarnation number, and the one that would result from the stored
+/// number alone. Returns `None` if the disk fails.
 fn next_incarnation(store: &Store, known_to_peers: u64) -> Option<(u64, u64)> {
     let last = store
         .meta_get(META_INCARNATION)

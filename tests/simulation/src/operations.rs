@@ -25,15 +25,17 @@ use crate::transactions::is_transaction_tag;
 use crate::workload::{self, PlannedOperation};
 use crate::world::World;
 
-/// The maximum duration of an operation on a node that is not paused: a forwarded read-modify-write, plus a
-/// margin. The limit restarts if another node executes the operation after a primary failover or a rejection.
+/// The maximum duration of an operation on a node that is not paused. It is the timeout of a
+/// read-modify-write that is forwarded to its primary, plus a margin. The time starts again if another node
+/// takes over the operation, because the primary has failed over or has rejected it.
 pub(crate) const OPERATION_TIME_MAX: Micros = 2_600 * MS;
-/// The timeout for the simulation's own operations. It is long because a scan queries the replicas of one
-/// range after another.
+/// The timeout for the reads, scans and counts that the simulation itself runs in its final checks. It is
+/// long because a scan visits the ranges of the ring one after another.
 const OUTCOME_TIME_MAX: Micros = 60 * SECOND;
 
 impl World {
-    /// Runs a client's next step.
+    /// Submits a client's next operation, or several at once, unless the client is still waiting for an
+    /// outcome.
     pub(crate) fn run_client_step(&mut self, client: usize) {
         if self.plan.transactions.is_some() {
             return self.submit_transaction(client);
@@ -56,7 +58,7 @@ impl World {
         }
     }
 
-    /// Sends an operation to a node.
+    /// Sends an operation to a node. Returns the operation's tag, which is its unique number.
     pub(crate) fn submit(
         &mut self,
         client: Option<usize>,
@@ -119,7 +121,8 @@ impl World {
         self.env.receipts.begin(tag, key.key_ref().hash64(), now);
         let padding_bytes =
             if self.env.random.chance(50) { self.env.random.below(3_000) as usize } else { 0 };
-        // A string's length must be determined by the tags that it contains, so it has no padding.
+        // The checker of `KeyKind::String` keys derives a value's length from the tags in the value, so these
+        // values get no padding.
         let padding_bytes = if key.kind == KeyKind::String { 0 } else { padding_bytes };
         let value = [marker(tag.0).into_bytes(), vec![b'.'; padding_bytes]].concat();
         let context_from = match operation.action {
@@ -226,8 +229,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks invariant 12: a sloppy read or blind write is rejected only if its node knows fewer live nodes
-    /// than the level requires.
+    /// Checks invariant 12: a sloppy read or blind write is rejected only if its coordinator knows of fewer
+    /// live nodes than the consistency level requires.
     fn check_available(&self, operation: &Operation) -> Result<(), String> {
         let is_sloppy = operation.levels.quorum_mode == QuorumMode::Sloppy && !operation.action.is_rmw();
         if operation.status != OperationStatus::Unavailable || !is_sloppy || self.plan.has_ring_changes {
@@ -241,7 +244,8 @@ impl World {
         let core = &process.workers[operation.worker].core;
         let (peers, own_id) = (core.live_peers().iter().copied(), node_id(operation.node));
         let own_id = (process.store.poisoned().is_none()).then_some(own_id);
-        // A node with a full disk serves reads of its own replicas, but does not act as a fallback.
+        // A node with a full disk still serves reads of the keys that it replicates, but does not act as a
+        // fallback.
         let can_serve = |node: &NodeId| {
             let is_replica = replicas.iter().any(|&replica| node_id(replica) == *node);
             core.accepts_writes(*node) || operation.action.is_read() && is_replica
@@ -250,7 +254,8 @@ impl World {
         if !operation.action.is_read()
             && replicas.iter().any(|&replica| !core.accepts_writes(node_id(replica)))
         {
-            // A fallback for a full replica does not count toward the quorum.
+            // A fallback for a replica whose disk is full does not count toward the quorum, so the rejection
+            // may be correct.
             return Ok(());
         }
         let replicas = replicas.len();
@@ -325,7 +330,8 @@ impl World {
         }
     }
 
-    /// Runs until one of the simulation's own operations has ended, and returns its outcome.
+    /// Runs the simulation until operation `tag`, which belongs to the final checks and not to a client, has
+    /// ended. Returns its outcome.
     pub(crate) fn wait_for_outcome(&mut self, tag: Tag) -> Result<Outcome, String> {
         let end = self.env.queue.now() + OUTCOME_TIME_MAX;
         while !self.internal_outcomes.contains_key(&tag.0) && self.env.queue.now() < end {
@@ -375,7 +381,8 @@ fn start_operation(
         Action::Increment { delta } => Rmw::Add { delta },
         Action::Append => Rmw::Append { value, bytes_max: STRING_BYTES_MAX },
         Action::Acquire => {
-            // Strip the padding, because the release must know the lock's exact value.
+            // Strip the padding, because `Action::Release` deletes the lock only if its value equals the
+            // unpadded one.
             let value = value.split(|&byte| byte == b'.').next().unwrap_or(value);
             let (condition, expiry) = (SetCondition::Nx, ExpiryChange::Clear);
             core.read_modify_write(

@@ -26,28 +26,31 @@ use crate::world::World;
 /// The number of operations from a key's history that are printed with a violation.
 const HISTORY_LINES: usize = 30;
 
-/// The deadline for the cluster to recover. Peers accept a clock that was an hour ahead only once that hour
-/// has passed.
+/// How long the cluster may take to recover after all faults have ended. If a node's clock was an hour ahead,
+/// its peers reject its messages until that hour has passed.
 const RECOVERY_TIME_MAX: Micros = 2 * HOUR;
-/// The deadline for replaying all hints. The backoff for a target that has failed often is one minute.
+/// How long the delivery of all hints may take. After many failed deliveries to a node, a hint holder waits
+/// one minute before it tries again.
 const HINT_REPLAY_TIME_MAX: Micros = 5 * 60 * SECOND;
 /// The anti-entropy interval in the final phase, if anti-entropy was disabled before.
 const REPAIR_INTERVAL: Micros = 10 * SECOND;
-/// The deadline for frequent anti-entropy to complete. An earlier lost message blocks a session for one
-/// minute.
+/// How long anti-entropy may take to compare all slots, in addition to the wait for its next scheduled
+/// sessions. A message that was lost during the faults blocks a session for one minute.
 const REPAIR_TIME_MAX: Micros = 10 * 60 * SECOND;
 /// How long clients keep running after the cluster has recovered.
 const RUN_TIME_AFTER_RECOVERY: Micros = 3 * SECOND;
-/// The deadline for purging all tombstones, in grace periods. A tombstone must be one grace period old, and
-/// GC watermarks advance in thirds of one.
+/// How long tombstone GC may take to purge all tombstones, as a multiple of `tombstone-grace`. A tombstone
+/// must first be one grace period old, and a GC watermark advances by a third of the grace period at a time.
 const PURGE_GRACE_PERIODS_MAX: Micros = 3;
-/// An upper bound on the duration of any operation.
+/// How long the simulation waits for the operations and messages in flight to end. No operation takes longer.
 const DRAIN_TIME: Micros = 10 * SECOND;
 
 /// The client-visible content of a record.
 #[derive(Debug, PartialEq)]
 struct VisibleValue {
+    /// The value, formatted with `Debug`.
     view: String,
+    /// The number of siblings.
     siblings: usize,
     expiry: Option<UnixMillis>,
 }
@@ -111,8 +114,8 @@ impl World {
             )?;
             self.report.keys_handed_off += checked_keys as u64;
             if self.plan.network_conditions.duplicates_per_mille == 0 {
-                // Skipped with duplicates: a late duplicate of a repair message leaves a row without a hint
-                // on a fallback.
+                // This check is skipped if the network duplicates messages, because a late duplicate of a
+                // repair message can leave a row on a fallback without a hint.
                 self.env.handoff.check_fallback_rows_deleted(&self.nodes, &self.ring)?;
             }
         }
@@ -140,8 +143,8 @@ impl World {
             }
             self.run_until(self.env.queue.now() + SECOND)?;
         }
-        // Drain the messages sent before the recovery, so that they are not attributed to the recovered
-        // cluster.
+        // Wait until the messages that were sent before the recovery have arrived, so that any failure that
+        // they cause is not attributed to the recovered cluster.
         self.run_until(self.env.queue.now() + DRAIN_TIME)
     }
 
@@ -202,8 +205,8 @@ impl World {
         None
     }
 
-    /// Describes the expired members that have not rejoined empty, or that some node does not know to have
-    /// rejoined.
+    /// Describes the members that some node still lists as expired: either they have not rejoined, or that
+    /// node has not learned of it. Returns `None` if there are none.
     fn describe_expired_members(&self) -> Option<String> {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         let expired: BTreeSet<_> = processes.flat_map(|process| process.topology.expired_members()).collect();
@@ -235,8 +238,9 @@ impl World {
         Ok(())
     }
 
-    /// Runs periodic anti-entropy until every node has completed a full pass that started after the hints
-    /// drained.
+    /// Runs periodic anti-entropy until every node has compared all its slots with their other replicas. Only
+    /// sessions that start after this call count, so that they see the rows that hinted handoff has
+    /// delivered.
     fn run_anti_entropy(&mut self) -> Result<(), String> {
         if self.env.repair_interval.is_none() {
             self.env.repair_interval = Some(REPAIR_INTERVAL);
@@ -270,7 +274,8 @@ impl World {
                 self.nodes.iter().map(|node| node.with_store(|store| store.gc_watermark(slot).hidden));
             let first = digests.next();
             if gc_watermarks.collect::<BTreeSet<Hlc>>().len() > 1 {
-                // Replicas advance their GC watermarks at different times.
+                // Replicas advance their GC watermarks at different times, and a digest omits the deleted
+                // keys below the watermark. The digests of this slot may therefore differ.
                 continue;
             }
             if let Some(other) =
@@ -282,8 +287,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets the nodes' own tombstone GC purge everything deleted or expired by now. Checks that none of it
-    /// remains on any disk, and that live data is unchanged.
+    /// Runs the simulation until tombstone GC has purged every key that is deleted or expired now. Checks
+    /// that no such key remains on any disk, and that live data is unchanged.
     fn run_tombstone_gc(&mut self) -> Result<(), String> {
         let Some(grace) = self.env.grace else { return Ok(()) };
         let values_before = self.visible_values();
@@ -359,8 +364,8 @@ impl World {
         Ok(())
     }
 
-    /// Reads every key at QUORUM, then at ALL. Checks that no required write is lost; read repair then
-    /// updates every replica.
+    /// Reads every key at QUORUM and then at ALL, and checks that no write is missing that must have
+    /// survived. As a side effect, read repair updates every replica.
     fn read_all_keys(&mut self) -> Result<(), String> {
         for key in 0..self.plan.keys.len() {
             self.last_checked_key = key;
@@ -385,7 +390,8 @@ impl World {
         self.run_until(self.env.queue.now() + SECOND)
     }
 
-    /// Runs the expiry sweeper on every replica, as each would itself a little later.
+    /// Runs the expiry sweeper on every node now, instead of waiting until each node runs it on its own
+    /// schedule.
     fn sweep_all_nodes(&mut self) {
         let until = UnixMillis(true_time_ms(self.env.queue.now()));
         let sweep = |store: &Store| {

@@ -1,8 +1,8 @@
 //! Derives a run's parameters from its seed: cluster size, network and disk quality, client workload, and
 //! faults.
 //!
-//! Every seed enables its own subset of features (swarm testing; Groce et al., 2012). A run in which all
-//! faults occur constantly hides the bugs that need a quiet minute between two faults.
+//! Every seed enables its own subset of features (swarm testing; Groce et al., 2012), because a run in which
+//! all faults occur constantly would hide the bugs that need a quiet minute between two faults.
 
 use gyre_cluster::level::QuorumMode;
 use gyre_storage::{FsyncPolicy, StoreOptions};
@@ -23,9 +23,9 @@ pub struct SimulationOptions {
     pub nodes: Option<usize>,
     /// The duration of the workload, in simulated hours.
     pub hours: Option<f64>,
-    /// The planted bug to enable.
+    /// The planted bug (a deliberate defect that tests the checkers) to enable.
     pub mutation: Option<Mutation>,
-    /// Whether to test tombstone GC: a run of several hours (or `hours`) with long node outages.
+    /// Whether to test tombstone GC, in a run with long node outages that lasts four hours by default.
     pub has_tombstone_gc: bool,
     /// Whether the ring changes.
     pub has_ring_changes: bool,
@@ -57,8 +57,8 @@ pub(crate) struct RunPlan {
     pub(crate) mutation: Option<Mutation>,
     pub(crate) network_conditions: NetworkConditions,
     pub(crate) slow_commits_per_mille: u64,
-    /// Whether idle workers check their links. In long runs and large clusters, these checks would dominate
-    /// the events.
+    /// Whether idle workers wake up periodically to check their links for stalls. In long runs and large
+    /// clusters, these checks would make up most of the events.
     pub(crate) has_idle_ticks: bool,
     /// How often nodes sweep expired rows.
     pub(crate) sweep_interval: Micros,
@@ -70,10 +70,9 @@ pub(crate) struct RunPlan {
     pub(crate) flush_gap: Option<std::ops::Range<Micros>>,
     /// The possible durations of long node outages. Empty if there are none.
     pub(crate) outage_durations: Vec<Micros>,
-    /// Whether anti-entropy alone must make the replicas converge, before any read. Otherwise read repair
-    /// must.
+    /// Whether anti-entropy must make the replicas converge before the final reads can repair them.
     pub(crate) ends_with_repair: bool,
-    /// A reduced limit on a node's hint bytes, which leaves more divergence for anti-entropy to find.
+    /// A reduced limit on the total size of a node's hints, so that anti-entropy has more rows to repair.
     pub(crate) hint_bytes_max: Option<u64>,
     pub(crate) fsync: FsyncPolicy,
     pub(crate) row_cache_bytes: usize,
@@ -83,7 +82,7 @@ pub(crate) struct RunPlan {
     pub(crate) skew: Micros,
     pub(crate) keys: Vec<Key>,
     pub(crate) clients: usize,
-    /// A client's maximum think time.
+    /// The maximum pause between the end of a client's operation and the start of its next one.
     pub(crate) think_time: Micros,
     /// A client's reply timeout.
     pub(crate) client_timeout: Micros,
@@ -93,7 +92,7 @@ pub(crate) struct RunPlan {
     pub(crate) half_partition: Option<(Micros, Micros)>,
     /// The number of operations per thousand that use sloppy quorums.
     pub(crate) sloppy_per_mille: u64,
-    /// The number of steps per thousand that go to the first key of their kind, the hot key.
+    /// The number of operations per thousand that go to a hot key. The first key of each kind is hot.
     pub(crate) hot_per_mille: u64,
     pub(crate) faults: Vec<FaultKind>,
     /// The range of times between two faults.
@@ -102,26 +101,26 @@ pub(crate) struct RunPlan {
     pub(crate) fault_duration: std::ops::Range<Micros>,
 }
 
-/// The cluster sizes that a seed chooses from. Small clusters are more likely, because every node is a
-/// replica of every key in them.
+/// The cluster sizes that a seed chooses from. Small sizes are favored, because in a small cluster every node
+/// is a replica of every key.
 const SIZES: [usize; 12] = [1, 2, 3, 3, 3, 4, 5, 5, 6, 8, 12, 20];
 
 /// Stores treat a collection as large if it has more elements than this, deleted ones included.
 const LARGE_ELEMENTS: usize = 3;
 
-/// In larger clusters, idle workers do not check their links.
+/// In clusters with more nodes than this, idle workers do not check their links for stalls.
 const IDLE_TICKS_NODES_MAX: usize = 6;
 
-/// The minimum cluster size for a multi-day run. With fewer nodes, the first outage stops all operations, and
-/// nothing is tested while it lasts. Such runs also keep anti-entropy enabled throughout, as in production.
+/// The minimum cluster size for a multi-day run. With fewer nodes, one outage stops all operations, and
+/// nothing is tested while it lasts.
 const MULTI_DAY_NODES_MIN: usize = 3;
-/// The maximum fault duration in a run of any length: one hour more than the hint window. If faults grew with
-/// the run, several would always overlap, and most operations would just be rejected.
+/// The maximum duration of a fault: one hour more than the default `hint-window`. If faults grew longer with
+/// the length of the run, several would always overlap, and most operations would just be rejected.
 const FAULT_DURATION_MAX: Micros = 4 * HOUR;
 
 /// The number of keys in a sparse plan: one with many keys, most of which are rarely accessed.
 const SPARSE_KEYS: usize = 120;
-/// The faults of a sparse plan. Hints must survive all of them.
+/// The faults of a sparse plan. None of these faults may cause a hint to be lost.
 const SPARSE_FAULTS: [FaultKind; 6] = [
     FaultKind::Partitions,
     FaultKind::PairPartitions,
@@ -191,13 +190,14 @@ impl RunPlan {
         let short = [None, None, Some(2 * SECOND), Some(10 * SECOND), Some(60 * SECOND)];
         let repair_interval =
             if is_long { repair_random.pick(&[None, Some(10 * MINUTE)]) } else { repair_random.pick(&short) };
+        // Multi-day runs keep anti-entropy enabled throughout, as in production.
         let repair_interval = if is_multi_day { Some(10 * MINUTE) } else { repair_interval };
         let ends_with_repair = repair_interval.is_some() || repair_random.chance(500);
         let hint_bytes_max = repair_random.pick(&[None, Some(0), Some(500)]).filter(|_| ends_with_repair);
         let flush_gap = flush_gap(seed, duration, options);
         let has_flushes = flush_gap.is_some();
         let in_database = |key: Key| match key.kind {
-            // For these key kinds, a flush is equivalent to a deletion.
+            // Only these kinds of key are flushed, because for them a flush is equivalent to a deletion.
             KeyKind::Register | KeyKind::Expiring if has_flushes => Key { db: FLUSHED_DATABASE, ..key },
             _ => key,
         };
@@ -247,8 +247,8 @@ impl RunPlan {
                 (true, _) => Vec::new(),
                 (false, true) => faults(&mut random, &SPARSE_FAULTS),
                 (false, false) if is_long || random.chance(100) => faults(&mut random, &FaultKind::ALL),
-                // If most clocks jump, nodes reject each other for up to an hour, and a short run would test
-                // nothing else.
+                // Most short runs omit clock storms. If most clocks jump, nodes reject each other's messages
+                // for up to an hour, and a short run would test nothing else.
                 (false, false) => {
                     let kinds = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::ClockStorms);
                     faults(&mut random, &kinds.collect::<Vec<FaultKind>>())
@@ -260,7 +260,7 @@ impl RunPlan {
     }
 
     /// The plan of a tombstone GC run: many rarely used keys, and node outages of 2 h, 4 h, 80 h and 200 h
-    /// with a grace period of 72 h. Unless the run lasts for days, all these times are 120 times shorter.
+    /// with a grace period of 72 h. In a run of less than 100 hours, these times are divided by 120.
     pub(crate) fn for_tombstone_gc(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7075_7267));
         let is_full_scale = options.hours.is_some_and(|hours| hours >= 100.0);
@@ -529,8 +529,8 @@ impl RunPlan {
     }
 }
 
-/// Chooses the time between flushes. Uses a separate random stream, and disables flushes under a planted bug,
-/// so that existing seeds keep their behavior.
+/// Chooses the time between flushes. It uses a separate random stream and disables flushes under a planted
+/// bug, so that the seeds that are known to catch a bug still produce the same runs.
 fn flush_gap(seed: u64, duration: Micros, options: SimulationOptions) -> Option<std::ops::Range<Micros>> {
     let mut random = Random::new(mix(seed ^ 0x666c_7573));
     let is_flushing = options.mutation.is_none() && random.chance(250);
@@ -550,7 +550,7 @@ fn good_network() -> NetworkConditions {
     }
 }
 
-/// Chooses the network conditions. With unbounded queues, no message is rejected because of a full queue.
+/// Chooses the network conditions. With `has_unbounded_queues`, no message ever finds a send queue full.
 fn network_conditions(random: &mut Random, has_unbounded_queues: bool) -> NetworkConditions {
     let (latency, jitter) = random.pick(&[(50, 200), (100, 2 * MS), (5 * MS, 5 * MS), (20 * MS, 60 * MS)]);
     NetworkConditions {
@@ -574,7 +574,7 @@ fn keys(random: &mut Random) -> Vec<Key> {
     kinds.into_iter().enumerate().map(|(index, kind)| Key::new(index, kind)).collect()
 }
 
-/// Many keys, so that most are not written again after the faults end and their convergence depends on hints.
+/// Many keys, so that most are not written again after the faults end, and only hints can make them converge.
 fn sparse_keys() -> Vec<Key> {
     (0..SPARSE_KEYS).map(|index| Key::new(index, KeyKind::Register)).collect()
 }

@@ -1,4 +1,5 @@
-//! Virtual time: the event queue, and a hash of the event trace.
+//! The event queue, which drives virtual time. It also keeps a hash of the *event trace* (the sequence of all
+//! events so far), which is used to check that two runs of one seed are identical.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;

@@ -48,7 +48,7 @@ impl Random {
     }
 }
 
-/// Hashes `z`.
+/// Hashes `value`.
 pub(crate) fn mix(value: u64) -> u64 {
     fastrand::Rng::with_seed(value).u64(..)
 }

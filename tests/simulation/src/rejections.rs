@@ -7,13 +7,13 @@ use gyre_cluster::level::QuorumMode;
 use crate::history::{Operation, OperationStatus};
 use crate::node::Node;
 
-/// Counts of rejected operations, by cause. Clients choose nodes uniformly, including nodes that they do not
-/// know to be down.
+/// Counts of rejected operations, by cause. Clients choose a node uniformly at random and do not know which
+/// nodes are down, so some operations go to a stopped node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RejectionCounts {
     /// The node had no running process, so the connection was refused.
     pub stopped: u64,
-    /// The node had just started, and had not yet compared its clock with its peers'.
+    /// The node had just started, and had not yet compared its clock with the clocks of its peers.
     pub clock_unverified: u64,
     /// The node's store had failed.
     pub store_failed: u64,

@@ -1,4 +1,4 @@
-//! The human-readable statistics of a run.
+//! The statistics of a run, and their text form.
 
 use std::fmt;
 
@@ -14,9 +14,9 @@ use crate::rejections::RejectionCounts;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SimulationReport {
     pub runs: u64,
-    /// The total number of nodes.
+    /// The number of nodes, summed over all runs.
     pub nodes: u64,
-    /// The hash of the event trace, which is equal for two runs of the same seed.
+    /// The hash of all events of the run, which is equal for two runs of the same seed.
     pub hash: u64,
     /// Simulated time, in hours.
     pub hours: f64,
@@ -33,7 +33,7 @@ pub struct SimulationReport {
     pub timed_out: u64,
     /// Operations whose node stopped.
     pub lost_in_crashes: u64,
-    /// Operations that their clients abandoned.
+    /// Operations whose clients stopped waiting for the reply.
     pub abandoned: u64,
     /// Versions assigned.
     pub versions_assigned: u64,
@@ -49,11 +49,14 @@ pub struct SimulationReport {
     pub disks_lost: u64,
     /// Stores that stopped accepting writes because their disk failed.
     pub stores_failed: u64,
-    /// Messages rejected because their sender's clock was too far ahead.
+    /// Messages that were rejected because their sender's clock was too far ahead, or because their sender
+    /// was an expired member.
     pub clock_rejections: u64,
-    /// Acknowledged writes that lost to earlier ones, because some clock was further ahead than allowed.
+    /// Acknowledged writes that were superseded by an earlier write, because some clock was further ahead
+    /// than allowed.
     pub superseded_writes: u64,
-    /// How often a node that started with too few peers used a wrong time, although most clocks were correct.
+    /// How often a node used a wrong time although most clocks were correct. This happens if a node starts
+    /// with a wrong clock and reaches too few peers to notice.
     pub undetected_clock_errors: u64,
     /// How often a disk became full.
     pub disks_filled: u64,
@@ -65,16 +68,17 @@ pub struct SimulationReport {
     pub hints_replayed: u64,
     /// Rows removed by the expiry sweeper.
     pub rows_swept: u64,
+    /// Keys whose rows tombstone GC has removed.
     pub keys_purged: u64,
     /// Expired members that rejoined empty.
     pub expired_members: u64,
-    /// Ring transition steps that were decided.
+    /// Steps of ring transitions that were decided by Paxos.
     pub ring_changes: u64,
     /// Database flushes that were started.
     pub flushes_started: u64,
     /// Database flushes that were acknowledged.
     pub flushes_acknowledged: u64,
-    /// Transactions that were committed, rejected, and in doubt.
+    /// The numbers of transactions that were committed, were rejected, and ended in doubt, in this order.
     pub transactions: [u64; 3],
     /// Transaction retries.
     pub transaction_retries: u64,
@@ -86,11 +90,13 @@ pub struct SimulationReport {
     pub repair_sessions: u64,
     /// Rows that anti-entropy sessions sent.
     pub rows_repaired: u64,
-    /// Keys on which hinted handoff was checked: it alone delivered their newest row to every replica.
+    /// Keys for which the simulation checked that every replica had the newest row after hinted handoff,
+    /// without the help of anti-entropy or read repair.
     pub keys_handed_off: u64,
     /// Operations on strings that passed the linearizability check.
     pub linearizable_operations: u64,
-    /// Replica agreement after healing, before every key was read at ALL.
+    /// The numbers of keys whose replicas agreed and disagreed after all faults had ended and all hints were
+    /// delivered, before the final reads at ALL.
     pub convergence_after_healing: ConvergenceCounts,
 }
 
@@ -128,7 +134,7 @@ impl SimulationReport {
         self.faults_injected = faults_injected;
     }
 
-    /// Adds another run.
+    /// Adds the statistics of another run.
     pub fn add(&mut self, other: &SimulationReport) {
         self.runs += other.runs;
         self.nodes += other.nodes;
@@ -224,7 +230,7 @@ impl fmt::Display for SimulationReport {
             "rows: {} created in {} commits, {} sent by hinted handoff, {} swept; {} keys purged, {} expired members rejoined, \
              {} of {} flushes acknowledged, {} rows sent in {} anti-entropy sessions, {} ring decisions, \
              {} client-side cache entries ({} invalidated); after healing, {} keys had converged \
-             ({} were required to), and {} more converged later",
+             ({} checked for complete hinted handoff), and {} more converged later",
             self.versions_assigned,
             self.commits,
             self.hints_replayed,

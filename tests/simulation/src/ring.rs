@@ -1,6 +1,6 @@
-//! The `--ring` scenario: under faults, nodes keep joining, leaving, rejoining and changing weight, and
-//! operators cancel such changes. At the end, every node is an owner, and the usual invariants are checked
-//! against the final ring.
+//! The `--ring` scenario: under faults, nodes keep joining, leaving, rejoining and changing their number of
+//! vnodes, and operators cancel some of these changes. At the end, every node is an owner, and the usual
+//! invariants are checked against the final ring.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use crate::node::{Process, node_id};
 use crate::queue::{MINUTE, Micros, SECOND};
 use crate::world::World;
 
-/// The deadline for a transition after all faults have ended. Each step may have to wait for unresponsive
-/// nodes, and then proceed without them.
+/// How long a ring transition may take after all faults have ended. Each of its steps may first have to wait
+/// for unresponsive nodes, and then proceed without them.
 const TRANSITION_TIME_MAX: Micros = 10 * MINUTE;
 /// The time between two operator requests.
 const REQUEST_GAP: std::ops::Range<Micros> = 5 * SECOND..60 * SECOND;
@@ -41,7 +41,8 @@ impl World {
         self.schedule_fault(gap, FaultEvent::RingChange);
     }
 
-    /// Applies `change` to the topology document of `node`, if it is running.
+    /// Applies `change` to the topology of `node`, if that node's process is up. `change` also receives a new
+    /// version from the node's clock.
     pub(crate) fn request_ring_change(&mut self, node: usize, change: impl FnOnce(&mut Topology, Version)) {
         let Some(Process { topology, hlc, .. }) = &self.nodes[node].process else { return };
         let mut topology = topology.clone();
@@ -50,7 +51,7 @@ impl World {
     }
 
     /// Requests that all nodes become owners. The request is submitted on every node, because nodes that have
-    /// left receive no updates.
+    /// left the ring receive no topology updates.
     pub(crate) fn make_all_nodes_owners(&mut self) -> Result<(), String> {
         if !self.plan.has_ring_changes {
             return Ok(());
@@ -111,7 +112,8 @@ impl World {
         other.map(|(index, _)| format!("node {index} uses a different ring plan"))
     }
 
-    /// Sends the topology document to a newly connected peer, as the server does.
+    /// Sends the topology of node `owner` to `peer`, to which it has just opened a link. The server does the
+    /// same.
     pub(crate) fn send_topology(&mut self, owner: usize, peer: usize) {
         let Some(Process { topology, .. }) = &self.nodes[owner].process else { return };
         if self.plan.has_ring_changes {

@@ -28,19 +28,22 @@ use crate::queue::{MS, Micros, SECOND};
 /// The maximum commit latency of the slowest disk.
 const COMMIT_TIME_MAX: Micros = 5 * SECOND;
 
-/// The environment of one worker's coordinator, for one input.
+/// The shell of one worker's coordinator. A new one is built for each call into the coordinator.
 pub(crate) struct SimShell<'a> {
     pub(crate) address: WorkerAddress,
+    /// The node's count of starts and stops. Events carry it, so that those of an earlier process can be
+    /// ignored.
     pub(crate) generation: u32,
-    /// The highest reading of the node's wall clock so far.
+    /// The latest wall-clock time that the node has used so far, in Unix milliseconds.
     pub(crate) latest_wall_ms: u64,
     pub(crate) store: &'a Store,
     pub(crate) hlc: &'a HybridClock,
     pub(crate) locks: &'a mut Locks,
+    /// How the enabled planted bug (a deliberate defect that tests the checkers) distorts the store.
     pub(crate) distortion: &'a mut Distortion,
     pub(crate) pending: &'a mut PendingCommit,
     pub(crate) disk_slowdown: u64,
-    /// The version of the last row that this node created in this call.
+    /// The version of the last row that the coordinator created or repaired during the current call.
     pub(crate) last_version: Option<Version>,
     pub(crate) env: &'a mut Env,
 }
@@ -62,15 +65,17 @@ impl SimShell<'_> {
         Some(self.distortion.read(key, record))
     }
 
-    /// Records that this node holds `record`. Anti-entropy stores rows without this shell, and a replica may
-    /// then acknowledge them.
+    /// Tells the checker of `WAIT` counts that this node holds `record`. This is done on every read, because
+    /// anti-entropy stores rows without going through this shell, and the replica may later acknowledge such
+    /// a row.
     fn record_stored(&mut self, key: KeyRef<'_>, record: &Record) {
         let row = (key.hash64(), record.newest_version());
         self.env.receipts.record_stored(self.address.node, [row], self.env.queue.now());
     }
 
-    /// Whether a read of `key` would be declined because the key holds a large collection that is not cached.
-    /// If so, loads the collection.
+    /// Whether the store declines a read of `key`, because the key holds a large collection that is not
+    /// cached and the reader has asked to avoid slow loads. If so, loads the collection into the row cache
+    /// for later reads.
     pub(crate) fn is_too_large(&mut self, key: KeyRef<'_>) -> bool {
         let is_too_large = key.projection == Projection::WholeIfReady
             && matches!(self.store.read_unless_large(key, true), Ok(None));
@@ -102,7 +107,8 @@ impl SimShell<'_> {
         }
     }
 
-    /// Records a row that this node coordinates. This includes repairs, whose rows are already in the
+    /// Records a row that this node sends or stores as a coordinator in the *journal*, the checker's list of
+    /// all rows ever created. The row is either new, or part of a repair and therefore already in the
     /// journal.
     fn record_coordinated(&mut self, row: &Row<'_>) {
         self.last_version = Some(row.version);
@@ -287,7 +293,8 @@ impl Shell for SimShell<'_> {
     fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
         self.schedule_commit();
         let is_stored = self.store.hint(&mut self.pending.batch, target.0, key, missed);
-        // The transaction workload's keys are not among the plan's keys.
+        // The hinted handoff checker knows only the keys in `RunPlan::keys`, so it skips the keys of the
+        // transaction workload.
         let Some(pending_hint) = pending_hint(target, key, missed) else { return };
         if is_stored {
             self.pending.hints.push(pending_hint);

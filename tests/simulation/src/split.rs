@@ -23,7 +23,7 @@ const DETECTION_TIME_MAX: Micros = 30 * SECOND;
 /// The operations of one half during the partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartitionSideStats {
-    /// Operations that its nodes started.
+    /// Operations that the nodes of this half started.
     pub requested: u64,
     /// Operations that completed.
     pub done: u64,
@@ -38,19 +38,20 @@ pub struct PartitionSideStats {
 pub struct SplitReport {
     /// The report of the whole run.
     pub run: SimulationReport,
-    /// Both halves.
+    /// The statistics of each half.
     pub halves: [PartitionSideStats; 2],
-    /// Plain strings that both halves have set or deleted.
+    /// The number of plain string keys that both halves have set or deleted.
     pub contended_keys: u64,
-    /// Acknowledged writes to those strings that last-write-wins discarded: the writes of the half whose last
-    /// write was older.
+    /// The number of acknowledged writes to those keys that last-write-wins discarded. For each key, these
+    /// are the writes of the half whose last write was older.
     pub discarded_writes: u64,
     /// All acknowledged writes to plain strings during the partition.
     pub acknowledged_writes: u64,
     /// Counters that both halves incremented. None of their increments is lost.
     pub contended_counters: u64,
-    /// The keys that both halves wrote with causal contexts, and the acknowledged writes to them. Each such
-    /// write either survives or was superseded by a write whose context covered it.
+    /// The number of keys that both halves wrote with causal contexts, and the number of acknowledged writes
+    /// to those keys. Each such write has either survived, or was superseded by a write whose context covered
+    /// it.
     pub siblings: (u64, u64),
 }
 

@@ -1,4 +1,5 @@
-//! Replies to clock probes, and checks the time that a node's control plane derives from its peers' clocks.
+//! Replies to clock probes (the pings with which peers read this node's clock), and checks the time that a
+//! node's control plane derives from its peers' clocks.
 
 use gyre_cluster::message::Message;
 use gyre_cluster::time::MonoMicros;
@@ -25,7 +26,8 @@ pub(crate) struct TimeCheck {
 }
 
 impl Node {
-    /// Checks that, while most clocks are correct, a node whose time was once correct stays correct.
+    /// Checks that a process whose time was once correct keeps the correct time, as long as most wall clocks
+    /// are correct.
     pub(crate) fn check_time(&mut self, env: &mut Env) {
         let now = env.queue.now();
         self.latest_wall_ms = self.latest_wall_ms.max(self.now(now).wall.0);

@@ -17,7 +17,7 @@ impl Env {
         self.queue.now() as f64 / SECOND as f64
     }
 
-    /// Prints `line` with the current time, if that is within the traced period.
+    /// Prints `line` with the current time, if the time is within the traced period.
     pub(crate) fn trace(&self, line: Arguments<'_>) {
         if self.is_tracing() {
             println!("{:.6} {line}", self.seconds());

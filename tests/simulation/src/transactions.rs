@@ -1,8 +1,10 @@
-//! The `--transactions` scenario. As in the server, a multi-key transaction first runs on a local read or a
-//! read at ONE, and is retried on a quorum read if that data was stale. Transactions move money between
-//! accounts and jobs between lists, while single-key commands modify the same keys.
+//! The `--transactions` scenario. As in the server, the first attempt of a multi-key transaction reads its
+//! keys from the local store or at ONE. If that data turns out to be stale, the next attempt reads at QUORUM.
+//! Transactions move money between accounts and move jobs (list elements) between lists, while single-key
+//! commands modify the same keys.
 //!
-//! Each transaction must be atomic under any fault; `invariants.rs` checks the invariants.
+//! Each transaction must be atomic under any fault. `transactions/invariants.rs` checks this and the other
+//! invariants.
 
 mod invariants;
 mod program;
@@ -28,10 +30,11 @@ use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, SECOND};
 use crate::world::World;
 
-/// The tag bit that distinguishes this workload's operations from those on the plan's keys.
+/// This bit is set in the tag (the unique number) of each operation of this workload, to distinguish it from
+/// the operations of the other workloads.
 const TRANSACTION_TAG_BIT: u64 = 1 << 60;
-/// A tag encodes a transaction ID, a retry count and, for a read, a key index. This value takes the place of
-/// the key index for a commit or a single-key command.
+/// A tag encodes a transaction ID, a retry count and a key index. A transaction's read has the index of the
+/// key that it reads. A commit or a single-key command has this value instead.
 const COMMIT_KEY_INDEX: u64 = 0xff;
 /// The transaction ID in the tag of an operation that only releases locks, after the client has given up.
 const NO_TRANSACTION: u64 = 0;
@@ -48,8 +51,8 @@ pub(crate) struct TransactionSettings {
     /// Whether committed transactions must be serializable. They need not be if both sides of a network
     /// partition keep serving.
     pub(crate) is_serializable: bool,
-    /// Whether only one node at a time fails, so that nothing at the other nodes may take longer than
-    /// [`LATENCY_MAX`].
+    /// Whether commands on healthy nodes must finish within [`LATENCY_MAX`]. This is required only of runs in
+    /// which a single node fails at a time.
     pub(crate) has_latency_bound: bool,
 }
 
@@ -61,12 +64,13 @@ pub(crate) struct TransactionWorkload {
     pub(crate) checker: TransactionChecker,
 }
 
-/// A transaction or single-key command in progress.
+/// A transaction or single-key command in progress, with the state of its current attempt.
 #[derive(Debug)]
 struct Attempt {
     client: usize,
     node: usize,
     worker: usize,
+    /// What the transaction or command does.
     program: Program,
     write_set: WriteSet,
     /// The number of pending reads.
@@ -75,12 +79,15 @@ struct Attempt {
     has_read_failed: bool,
     /// The number of retries so far.
     retries: u64,
-    /// Whether the attempt reads at the client's read level, because a local read or a read at ONE was stale.
+    /// Whether the attempt reads at QUORUM, because the previous attempt read stale data from the local store
+    /// or at ONE.
     reads_at_quorum: bool,
     started_at: Micros,
     /// When the last commit started.
     commit_started_at: Option<Micros>,
+    /// The ID under which the locks of the previous, aborted attempt stay reserved for the next one.
     held_locks: Option<RequestId>,
+    /// The values that the program has read, for the checker.
     observed: Observations,
 }
 
@@ -167,8 +174,10 @@ impl World {
         });
     }
 
-    /// Finds the undecided transfers of `account` that some replica already has in the other account's
-    /// ledger. A read of this account's ledger must return them too.
+    /// Looks at the recent transfers to or from `account` whose outcome the checker does not know yet. Each
+    /// account has a *ledger*, which lists its transfers. If some replica already has such a transfer in the
+    /// ledger of the other account, marks the transfer as visible: a read of the ledger of `account` must
+    /// then return it too.
     fn find_visible_transfers(&mut self, account: usize) {
         let now = self.env.queue.now();
         for (id, account) in
@@ -349,13 +358,14 @@ impl World {
         self.end_transaction(id, status);
     }
 
-    /// Whether plain reads always wait for the intents of prepared transactions. A sloppy read ignores an
-    /// intent if the replicas that decide its outcome are on the other side of a partition.
+    /// Whether reads outside transactions always wait for the intents of prepared transactions. They do not
+    /// in every run, because a sloppy read ignores an intent if the replicas that decide the transaction's
+    /// outcome are on the other side of a partition.
     fn reads_wait_for_intents(&self) -> bool {
         self.plan.transactions.is_some_and(|settings| settings.is_serializable)
     }
 
-    /// Checks `record`, which the plain read of attempt `id` has returned.
+    /// Checks `record`, which the single-key read command `id` has returned.
     fn check_plain_read(&mut self, id: u64, record: Record) {
         let (now, is_checked) = (self.env.queue.now(), self.reads_wait_for_intents());
         let Some(attempt) = self.transactions.in_progress.get_mut(&id) else { return };

@@ -1,5 +1,5 @@
-//! The client workload: for each key kind, the commands that its checker supports, at mixed consistency
-//! levels.
+//! Chooses the operations that simulated clients send, and their consistency levels. Each key has a
+//! [`KeyKind`], and receives only the commands whose results the checker for that kind can verify.
 
 use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::message::Levels;
@@ -21,7 +21,7 @@ pub(crate) struct PlannedOperation {
     pub(crate) levels: Levels,
 }
 
-/// A client's next step: usually one operation, and sometimes several at once, like MGET and MSET.
+/// A client's next step: usually one operation, and sometimes several at once, as with `MGET` and `MSET`.
 pub(crate) fn next_step(random: &mut Random, plan: &RunPlan) -> Vec<PlannedOperation> {
     let count = if random.chance(120) { random.within(2..5) } else { 1 };
     (0..count).map(|_| plan_operation(random, plan)).collect()
@@ -30,6 +30,7 @@ pub(crate) fn next_step(random: &mut Random, plan: &RunPlan) -> Vec<PlannedOpera
 fn plan_operation(random: &mut Random, plan: &RunPlan) -> PlannedOperation {
     let mut key = random.index(plan.keys.len());
     if random.chance(plan.hot_per_mille) {
+        // Use the hot key instead, which is the first key of the same kind.
         let kind = plan.keys[key].kind;
         key = plan.keys.iter().position(|key| key.kind == kind).unwrap_or(key);
     }
@@ -42,14 +43,16 @@ fn plan_operation(random: &mut Random, plan: &RunPlan) -> PlannedOperation {
     PlannedOperation { key, action, levels }
 }
 
-/// Whether `key` is a counter that is incremented only at STRICT QUORUM or above, so that its replies must be
-/// unique. This applies to every second counter, except in scenarios that prescribe their levels.
+/// Whether `key` is a counter that is incremented only at STRICT QUORUM or above, so that no two increments
+/// may return the same number. Every counter with an odd key index is such a *sequence*, except in scenarios
+/// that run all operations at QUORUM (`is_quorum_only`).
 fn is_sequence(key: usize, plan: &RunPlan) -> bool {
     plan.keys[key].kind == KeyKind::Counter && key % 2 == 1 && !plan.is_quorum_only
 }
 
 fn action(random: &mut Random, kind: KeyKind) -> Action {
     let ttl_ms = |random: &mut Random| Some(random.log_uniform(50..30_000));
+    // The amount of an increment. Other actions reuse this random number to choose between their variants.
     let delta = 1 + random.below(9) as i64;
     match (kind, random.below(100)) {
         (KeyKind::Register, 0..45) => Action::Get,
@@ -71,7 +74,8 @@ fn action(random: &mut Random, kind: KeyKind) -> Action {
         (KeyKind::String, 50..70) => Action::Append,
         (KeyKind::String, 70..85) => Action::Acquire,
         (KeyKind::String, _) => Action::GetDelete,
-        // The client generates the writes that follow a VC.GET.
+        // Writes that carry a causal context are not chosen here. The simulated client sends them once its
+        // `VC.GET` has returned the context.
         (KeyKind::Siblings, 0..55) => Action::GetSiblings,
         (KeyKind::Siblings, 55..60) => Action::Get,
         (KeyKind::Siblings, 60..70) => Action::SetSibling { context_from: None, ttl_ms: ttl_ms(random) },
@@ -95,8 +99,9 @@ fn action(random: &mut Random, kind: KeyKind) -> Action {
     }
 }
 
-/// Chooses consistency levels. Logs and locks are written at QUORUM, as a real application would. Most other
-/// kinds use any level.
+/// Chooses the consistency levels of an operation. Logs (strings that are only appended to) and locks are
+/// written at QUORUM, as they would be in a real application. Keys of the kind `String` always use STRICT
+/// QUORUM. All other operations use random levels.
 fn levels(random: &mut Random, kind: KeyKind, action: Action, plan: &RunPlan) -> Levels {
     let choices: &[Consistency] =
         if plan.is_quorum_only { &[QUORUM] } else { &[ONE, QUORUM, QUORUM, QUORUM, ALL] };
@@ -112,7 +117,7 @@ fn levels(random: &mut Random, kind: KeyKind, action: Action, plan: &RunPlan) ->
     }
 }
 
-/// A client's think time before its next step.
+/// How long a client pauses before its next step.
 pub(crate) fn think_time(random: &mut Random, plan: &RunPlan) -> Micros {
     random.below(plan.think_time.max(1))
 }

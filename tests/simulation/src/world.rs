@@ -28,7 +28,8 @@ use crate::queue::{MS, Micros, SECOND};
 use crate::report::SimulationReport;
 use crate::transactions::{TransactionWorkload, is_transaction_tag};
 
-/// The number of vnodes per node. It is low, so that small clusters differ from seed to seed.
+/// The number of vnodes per node. It is low, so that even in a small cluster the placement of keys varies
+/// from seed to seed.
 const VNODES: u32 = 8;
 
 /// More events than this per node and simulated second indicate a livelock.
@@ -44,23 +45,25 @@ pub(crate) struct World {
     pub(crate) history: History,
     pub(crate) checkers: Checkers,
     pub(crate) report: SimulationReport,
-    /// The first violation.
+    /// The description of the first invariant violation that was found.
     pub(crate) violation: Option<String>,
-    /// The key that was checked last.
+    /// The index of the key that was checked last. A failure report shows the history of this key.
     pub(crate) last_checked_key: usize,
-    /// Outcomes of the simulation's own operations.
+    /// The outcomes of operations that no client requested, such as the final reads that check every key. The
+    /// map's key is the operation's tag (its unique ID).
     pub(crate) internal_outcomes: BTreeMap<u64, Outcome>,
     /// Whether fault injection has stopped.
     pub(crate) are_faults_stopped: bool,
     /// Whether clients have stopped starting new operations.
     pub(crate) are_clients_stopped: bool,
-    /// The time from which every operation must succeed.
+    /// When the cluster is considered to have recovered from all faults. Operations that start later must
+    /// succeed.
     pub(crate) recovered_at: Option<Micros>,
-    /// The current second, and the number of events before it.
+    /// For detecting livelocks: the current simulated second, and the total number of events at its start.
     event_rate_window: (Micros, u64),
     /// The number of faults injected.
     pub(crate) faults_injected: u64,
-    /// The causal contexts that VC.GET returned, by operation.
+    /// The causal context that each `VC.GET` returned, by the operation's tag.
     pub(crate) contexts: BTreeMap<u64, Vec<u8>>,
     /// Nodes whose disk has failed to sync, so that a restart may lose rows.
     pub(crate) nodes_with_failed_sync: BTreeSet<usize>,
@@ -68,7 +71,8 @@ pub(crate) struct World {
     pub(crate) cache_entries: CacheEntries,
     /// Nodes that have lost their disk.
     pub(crate) disks_lost: BTreeSet<usize>,
-    /// The versions known to be written when each flush started, by the flush's tag.
+    /// For each `FLUSHDB` in progress, by its tag: the versions that were known to be written when it
+    /// started, and that it must therefore delete.
     pub(crate) pending_flushes: BTreeMap<u64, KnownVersions>,
     /// When each node's clock was last corrected.
     pub(crate) clock_reset_at: Vec<Option<Micros>>,
@@ -76,13 +80,13 @@ pub(crate) struct World {
     pub(crate) rows_lost_at: Vec<Option<Micros>>,
     /// The start and end of each node's last outage.
     pub(crate) outages: Vec<Option<(Micros, Option<Micros>)>>,
-    /// When each node last synced.
+    /// When each node last synced its store to disk.
     pub(crate) synced_at: Vec<Micros>,
     /// When each node last resumed after a pause.
     pub(crate) resumed_at: Vec<Micros>,
-    /// The freezes of the `--freeze` scenario.
+    /// The periods in which the `--freeze` scenario has frozen a node or a link.
     pub(crate) freezes: Vec<Freeze>,
-    /// The number of two-node crashes in the `--crash` scenario.
+    /// How many times the `--crash` scenario has crashed two nodes at once.
     pub(crate) crashes: u64,
     /// The state of the transaction workload.
     pub(crate) transactions: TransactionWorkload,
@@ -150,7 +154,9 @@ impl World {
             let delay = self.env.random.within(0..self.plan.grace.unwrap_or(1).max(1));
             self.env.queue.after(delay, Event::Fault(FaultEvent::LongOutage));
         }
-        // A scenario with a duration of zero requests its own ring changes, before the clients stop.
+        // Schedule random ring changes, unless the plan's duration is zero. A scenario with such a plan
+        // advances the simulation itself, and requests the ring changes that it needs before it stops the
+        // clients.
         if self.plan.has_ring_changes && self.plan.duration > 0 {
             self.env.queue.after(5 * SECOND, Event::Fault(FaultEvent::RingChange));
         }
@@ -187,7 +193,8 @@ impl World {
         Ok(())
     }
 
-    /// Detects a livelocked core, which would keep virtual time from advancing.
+    /// Detects a livelock, in which a protocol core produces events without end, so that simulated time stops
+    /// advancing.
     fn check_livelock(&mut self) -> Result<(), String> {
         let second = self.env.queue.now() / SECOND;
         if self.event_rate_window.0 != second {
@@ -200,7 +207,7 @@ impl World {
         Err(format!("livelock: {events} events in one simulated second"))
     }
 
-    /// Records a violation, if `verdict` is one.
+    /// Records the error in `verdict`, if any, as a violation. Only the first violation is kept.
     pub(crate) fn record_if_violation(&mut self, verdict: Result<(), String>) {
         if let Err(message) = verdict {
             self.violation.get_or_insert(message);
@@ -251,7 +258,9 @@ impl World {
         if !self.nodes[receiver].receive(&mut self.env, &packet) {
             self.report.clock_rejections += 1;
             let (link, connection) = (packet.link, packet.connection);
-            // The rejecting side closes the link. If that is the peer, the owner first receives its earlier replies.
+            // The receiver has rejected the message's timestamp as too far ahead, and closes the link. If the
+            // message was a request, the link's owner (the worker that sends requests on it) notices that
+            // only after it has received the replies that are already in flight.
             let now = self.env.queue.now();
             let at =
                 if packet.is_response { now } else { self.env.network.close_at_peer(link).max(now) + MS };
@@ -272,7 +281,7 @@ impl World {
         self.notify_link_closed(link, connection);
     }
 
-    /// Notifies the serving side of a link that it has closed.
+    /// Tells the worker that served the requests on `link` that the link has closed.
     fn notify_link_closed(&mut self, link: LinkIndex, connection: u32) {
         let (peer, worker) =
             (link.peer(self.plan.nodes), Network::serving_worker(link, connection, self.plan.nodes));
@@ -313,7 +322,8 @@ impl World {
         self.check_disk(node);
     }
 
-    /// Runs store maintenance, and schedules the operator's repair of a newly failed disk.
+    /// Runs store maintenance, and if the node's disk has just failed, schedules its repair by a simulated
+    /// operator.
     fn check_disk(&mut self, node: usize) {
         self.nodes[node].maintain_store(&mut self.env);
         let is_new_failure = self.nodes[node].is_poisoned()
@@ -325,7 +335,7 @@ impl World {
         }
     }
 
-    /// Crashes a process. Its peers detect the crash within the given time.
+    /// Crashes the process of `node`. Its peers detect the crash within `detection_time_max`.
     pub(crate) fn stop_node(&mut self, node: usize, detection_time_max: Micros) {
         if self.nodes[node].process.is_none() {
             return;
@@ -362,7 +372,8 @@ impl World {
         tags.into_iter().for_each(|tag| self.end_as_lost(tag));
     }
 
-    /// Discards unsynced data on the machine of a stopped node.
+    /// Simulates a power failure on the machine of a stopped node: discards a random number of the newest
+    /// batches that were not yet synced to disk.
     pub(crate) fn lose_unsynced_data(&mut self, node: usize) {
         let unsynced = self.nodes[node].disk.unsynced_batches();
         let surviving = self.env.random.index(unsynced + 1);
@@ -386,11 +397,13 @@ impl World {
         self.handle_data_loss(node, DataLoss::Disk);
     }
 
-    /// After data loss on `node`, lowers the guarantees for its keys to what their replicas still hold.
+    /// Tells the checkers that `node` has lost data. For the keys that it may have stored, they then expect
+    /// reads to return only what the replicas still hold.
     pub(crate) fn handle_data_loss(&mut self, node: usize, loss: DataLoss) {
         self.env.handoff.hints_lost(self.env.queue.now());
         if loss == DataLoss::Disk {
-            // The node has also lost its part of any flush in progress.
+            // The node may have acknowledged a `FLUSHDB` that is still in progress, and has now lost the
+            // flush version. Such a flush is therefore no longer required to delete anything.
             self.pending_flushes.values_mut().for_each(Vec::clear);
         }
         let records_by_node: Vec<Vec<Record>> =

@@ -1,12 +1,13 @@
-//! Tests the checkers themselves: each planted bug must be caught within a stated number of seeds.
+//! Tests the simulation's checkers, which verify its invariants. A [`Mutation`] is a bug that is planted on
+//! purpose, and the checkers must catch each one within a stated number of seeds.
 
 use gyre_simulation::{Mutation, SeedFailure, SimulationOptions, run_seeds};
 
 /// The number of cores in CI.
 const THREADS: usize = 2;
 
-/// Each bug, with the number of seeds within which it must be caught. `docs/simulation.md` lists the actual
-/// numbers.
+/// Each bug, with the number of seeds within which it must be caught. `docs/simulation.md` lists how many
+/// seeds it actually takes to catch each one.
 const SEED_LIMITS: [(Mutation, u64); 43] = [
     (Mutation::AckBeforeApply, 20),
     (Mutation::NoReadRepair, 30),
@@ -53,7 +54,8 @@ const SEED_LIMITS: [(Mutation, u64); 43] = [
     (Mutation::WaitCountsIntents, 20),
 ];
 
-/// Whether the bug is tested only nightly: rare bugs, and all but one of the tombstone GC bugs.
+/// Whether the bug takes so long to catch that only `make nightly` tests it. That applies to the bugs that
+/// few seeds trigger, and to all but one of the tombstone GC bugs.
 fn is_slow(mutation: Mutation) -> bool {
     match mutation {
         Mutation::ClockMarkForgotten
@@ -95,8 +97,9 @@ fn assert_caught(is_chosen: impl Fn(Mutation) -> bool) {
         let has_ring_changes = mutation.needs_ring_changes();
         let has_client_caching = mutation.needs_client_caching();
         let has_transactions = mutation.needs_transactions();
-        // A replica applies all its keys of a transaction atomically, so this bug needs a larger cluster, in
-        // which keys have different replicas.
+        // `ReadsDoNotWait` lets a read see only part of a transaction. But each node applies its share of a
+        // transaction's writes atomically, so the bug shows only in a cluster that is large enough for the
+        // keys to have different replicas.
         let nodes = (mutation == Mutation::ReadsDoNotWait).then_some(8);
         let mutation_only =
             SimulationOptions { mutation: Some(mutation), nodes, ..SimulationOptions::default() };

@@ -1,4 +1,5 @@
-//! The seeds that every commit must pass, and a test that each seed is deterministic.
+//! Runs the simulation with the fixed random seeds that every Git commit must pass, and checks that the same
+//! seed always produces the same run.
 
 use std::ops::Range;
 
@@ -10,7 +11,7 @@ use gyre_simulation::{
 /// The number of cores in CI.
 const THREADS: usize = 2;
 
-/// Unwraps a result. On failure, prints the command that replays the seed.
+/// Unwraps a result. On failure, panics with the command that replays the seed.
 fn expect_pass(
     result: Result<SimulationReport, SeedFailure>,
     options: SimulationOptions,
@@ -25,7 +26,7 @@ fn two_hundred_seeds_pass() {
     let options = SimulationOptions::default();
     let report = expect_pass(run_seeds(0..200, options, THREADS, |_, _| ()), options);
     println!("{report}");
-    // Coverage checks: a run without faults or work proves nothing.
+    // Check that the runs included enough operations and faults. Without them, passing would prove nothing.
     assert!(report.done > 200_000 && report.faults_injected > 1_000 && report.crashes > 500, "{report}");
     assert!(
         report.batches_lost > 100 && report.stores_failed > 20 && report.peers_marked_down > 50,
@@ -54,7 +55,8 @@ fn four_hour_runs_pass() {
     expect_pass(run_seeds(0..4, options, THREADS, |_, _| ()), options);
 }
 
-/// Nodes are down for 2, 4, 80 and 200 hours with a grace period of 72 hours, all scaled down by 120.
+/// Nodes are down for 2, 4, 80 and 200 hours, and `tombstone-grace` is 72 hours. To shorten the run, all
+/// these times are divided by 120.
 #[test]
 fn tombstones_are_purged_without_resurrecting_data() {
     run_tombstone_gc(0..2);
@@ -78,7 +80,7 @@ fn run_tombstone_gc(seeds: Range<u64>) {
     );
 }
 
-/// Nodes keep joining, leaving and changing weight.
+/// Nodes keep joining, leaving and changing their number of vnodes.
 #[test]
 fn nothing_is_lost_while_the_ring_changes() {
     let options = SimulationOptions { has_ring_changes: true, ..SimulationOptions::default() };
@@ -96,7 +98,8 @@ fn client_side_cache_staleness_is_bounded() {
     assert!(report.cache_entries > 10_000 && report.invalidations > 5_000, "{report}");
 }
 
-/// Money and jobs move between keys, and no client ever observes one duplicated or missing.
+/// Transactions move money between accounts and jobs between lists. No client may ever observe that money or
+/// a job is duplicated or missing.
 #[test]
 fn transactions_are_atomic_under_any_fault() {
     let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
@@ -111,7 +114,8 @@ fn ten_nodes_join_fifty_despite_a_partition_during_the_transition() {
     let report = grow(0, 60).unwrap_or_else(|failure| panic!("seed 0 failed: {}", failure.message));
     println!("{report}");
     assert!(report.nodes == (50, 10) && report.run.done > 10_000, "{report}");
-    // Each of the two steps sends every owner two requests and one notification, and some proposals collide.
+    // `paxos_messages` is the mean per node. A ring transition has two steps, and to decide each step, Paxos
+    // sends every owner two requests and one notification. The limit leaves room for competing proposals.
     assert!(report.paxos_messages < 40.0 && report.seconds < 300, "{report}");
 }
 
@@ -129,7 +133,8 @@ fn a_frozen_node_or_link_delays_other_nodes_by_about_a_second() {
         println!("{nodes} nodes, seed {seed}: {report}");
         assert!(report.freezes > 5 && report.done > 10_000 && report.failed_initially > 0, "{report}");
         assert!(report.failed_otherwise.is_empty(), "{report}");
-        // At most one second, except for an operation whose key is locked by another stalled operation.
+        // An operation normally takes at most one second. The limit is higher because an operation may first
+        // have to wait for a key lock that another delayed operation holds.
         assert!(report.latency_us_max < 1_500_000, "{report}");
     }
 }

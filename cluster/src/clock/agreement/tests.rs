@@ -1,17 +1,20 @@
-//! Tests of clock agreement, including that a minority cannot move the cluster time.
+//! Tests of clock agreement, the vote by which the members determine the *cluster time* that they use for
+//! timestamps. One of the tested properties is that a minority of wrong clocks cannot move that time.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
 
+/// One millisecond, in microseconds.
 const MS: i64 = 1_000;
 const HOUR: i64 = 3_600 * 1_000 * MS;
 /// The reading of a correct clock when the monotonic clock is zero.
 const EPOCH: i64 = 1_700_000_000 * 1_000 * MS;
 const DRIFT_MS: u64 = 500;
 
-/// The node under test, node 1. Clocks are given as offsets from a correct clock.
+/// The node under test, node 1. Its methods take and return clocks as offsets from a correct clock, in
+/// microseconds.
 struct Harness {
     agreement: ClockAgreement,
     now: MonoMicros,
@@ -35,8 +38,8 @@ impl Harness {
         ClockReading { wall_us: at(wall_offset), agreed_time_us: time_offset.map(at) }
     }
 
-    /// Peer `id` replies within 1 ms, with its wall clock offset by `wall_offset` and its cluster time, if
-    /// any, by `time_offset`.
+    /// Simulates a reply from peer `id` after a round trip of 1 ms. The peer's wall clock is off by
+    /// `wall_offset`. Its cluster time, if it has one, is off by `time_offset`.
     fn receive_reading(&mut self, id: u64, wall_offset: i64, time_offset: Option<i64>) {
         let sent_at = self.now;
         self.now.0 += 500;
@@ -69,7 +72,8 @@ impl Harness {
     }
 }
 
-/// Whether the difference is within the error of a 1 ms sample that is a few seconds old.
+/// Whether `time_offset` equals `expected`, allowing for the error of a clock measurement that had a round
+/// trip of 1 ms and is a few seconds old.
 fn is_close(time_offset: i64, expected: i64) -> bool {
     time_offset.abs_diff(expected) <= 20_000
 }
@@ -80,7 +84,11 @@ fn a_correct_clock_is_not_adjusted() {
     harness.receive_reading(2, 200 * MS, None);
     harness.receive_reading(3, -300 * MS, None);
     assert_eq!(harness.run_round(0), (0, ClockState::Agreed));
-    assert_eq!(harness.run_round(450 * MS), (450 * MS, ClockState::Agreed), "within the drift of the median");
+    assert_eq!(
+        harness.run_round(450 * MS),
+        (450 * MS, ClockState::Agreed),
+        "a clock within the allowed drift of the median is not adjusted"
+    );
 }
 
 #[test]
@@ -150,8 +158,8 @@ fn two_wrong_clocks_in_a_minority_partition_do_not_move_the_cluster_time() {
     harness.receive_reading(2, HOUR, Some(0));
     assert_eq!(harness.run_round(HOUR), (0, ClockState::Unconfirmed));
     assert_eq!(harness.run_round(-MS), (-MS, ClockState::Agreed));
-    // Two wrong clocks do not move the time on the majority side either, when only some of its members have
-    // replied.
+    // Nodes 2 and 3 are now both wrong. They are two of the three members that have voted, but only two of
+    // all five, so they do not move the time either.
     harness.receive_reading(3, HOUR, Some(0));
     assert_eq!(harness.run_round(-MS), (-MS, ClockState::Agreed));
     let (time_offset, state) = harness.run_round(-HOUR);
@@ -236,10 +244,10 @@ fn the_majority_hlc_needs_samples_from_a_majority() {
         harness.agreement.verdict().majority_hlc.0
     };
     assert_eq!(majority_after(None, 0), 0);
-    assert_eq!(majority_after(Some(2), 900), 0, "two of five");
+    assert_eq!(majority_after(Some(2), 900), 0, "only two of the five HLCs are known");
     assert_eq!(majority_after(Some(3), 800), 50);
     assert_eq!(majority_after(Some(4), 40), 50);
-    assert_eq!(majority_after(Some(5), 700), 700, "three of five have passed it");
+    assert_eq!(majority_after(Some(5), 700), 700, "three of the five HLCs have reached 700");
 }
 
 #[test]
@@ -288,7 +296,8 @@ fn unsolicited_and_slow_responses_are_ignored() {
 }
 
 proptest! {
-    /// Holds for any readings of the minority, whether or not it includes this node.
+    /// This holds whatever the wrong clocks show, and whether or not the clock of the node under test is one
+    /// of them.
     #[test]
     fn a_minority_cannot_move_the_cluster_time(
         mut correct in vec(-200 * MS..=200 * MS, 2..6),

@@ -1,9 +1,10 @@
 //! Digest retries: large records that differ are compared a few more times before they are fetched.
 //!
-//! The replicas of a large collection under frequent writes almost always differ briefly, so every read would
-//! fetch the whole collection. The missing rows are in flight, though a disk may delay them. The read
-//! therefore waits as long as the digests keep changing. If they stop changing, the records have really
-//! diverged.
+//! The copies of a large, frequently written collection almost always differ briefly, so without retries
+//! nearly every read would fetch the whole collection. Usually the missing rows are already on their way to
+//! the replica, although a slow disk may delay them. The read therefore keeps requesting digests for as long
+//! as they change, first without delay and then with a short pause between retries. If the digests stop
+//! changing but still differ, the records have really diverged.
 
 use gyre_storage::Elements;
 
@@ -13,9 +14,10 @@ use crate::coordinator::timers::POLL_INTERVAL;
 use crate::ring::PREFERENCE_LIST_LEN_MAX;
 use crate::time::MonoMicros;
 
-/// Digest retries may take the request timeout divided by this: a second by default.
+/// The time limit for digest retries is the request timeout divided by this number, which gives one second
+/// with the server's default settings.
 const RETRY_TIME_DIVISOR: u32 = 5;
-/// The number of retries without a pause.
+/// The number of initial retries that are sent without a pause. Each later retry waits for a timer.
 const IMMEDIATE_RETRIES_MAX: u8 = 8;
 
 /// The state of the digest retries.
@@ -23,11 +25,11 @@ const IMMEDIATE_RETRIES_MAX: u8 = 8;
 pub(super) struct DigestRetries {
     /// The number of retries so far.
     count: u8,
-    /// Whether a pause has ended.
+    /// Whether a timer has fired since it was last checked, so that the current pause may be over.
     pub(super) is_due: bool,
     /// When the last pause began.
     paused_at: Option<MonoMicros>,
-    /// Each replica's digest before the last pause in which it had replied.
+    /// Each replica's most recent digest, as recorded by `record_digests` at the end of a pause.
     digests: [Option<u64>; PREFERENCE_LIST_LEN_MAX],
 }
 
@@ -67,9 +69,9 @@ impl ReadRound {
         true
     }
 
-    /// Whether the read is of a projection and the replicas disagree on which kinds of elements exist outside
-    /// it. Only the whole key can resolve that, and repairing the projection does not make the replicas
-    /// converge.
+    /// Whether the read covers only some elements of a collection (a *projection*), and the replicas disagree
+    /// on which kinds of elements exist outside the projection. Read repair of the requested elements cannot
+    /// remove that difference, so the whole key must be read.
     pub(super) fn replicas_differ_outside_projection(&self) -> bool {
         let mut omitted_kinds = self.replies.iter().enumerate().filter_map(|(index, reply)| {
             let is_non_owner =
@@ -81,7 +83,8 @@ impl ReadRound {
     }
 
     /// Records the digest of each replica that has replied. Returns whether any differs from that replica's
-    /// digest at the previous call. Which replicas reply first varies, and is not a change.
+    /// digest at the previous call. A different set of replicas may have replied each time, which does not
+    /// count as a change.
     fn record_digests(&mut self) -> bool {
         let mut has_changed = false;
         for (reply, previous) in self.replies.iter().zip(&mut self.digest_retries.digests) {

@@ -1,12 +1,14 @@
-//! Second reads, which keep the merged record of a counter or a collection from being a state that the key
-//! never had.
+//! Second reads of replicas. Without them, merging the records of a counter or a collection could produce a
+//! state that the key never had.
 //!
-//! Replicas are not read at the same instant. If one is read before the write P, and another has missed P but
-//! has received the later write R, their merge contains R without P: a list with a gap, or an increment
-//! without the value to which it was added. A majority had P before R was computed. So the coordinator reads
-//! each replica that lacked R once more, now that R is known to exist, and adds the rows that precede R.
-//! It ignores newer rows, which could have gaps of their own. If a newer row has already overwritten the
-//! element that P wrote, the result still lacks P.
+//! Replicas are not read at the same instant. Suppose that write W1 is followed by write W2. If one replica
+//! is read before it receives W1, and another has missed W1 but has received W2, their merged record contains
+//! W2 without W1: a list with a gap, or an increment without the value to which it was added.
+//!
+//! However, a majority of the replicas had W1 before W2 was computed. So once the coordinator has seen W2, it
+//! reads each replica that lacked W2 again, and adds the rows that are older than W2. It ignores newer rows,
+//! which could introduce new gaps. One limitation remains: if a newer row has already overwritten the element
+//! that W1 wrote, the result still lacks W1.
 
 use gyre_storage::{Cell, KeyRef, Record, RecordBuilder};
 
@@ -15,8 +17,8 @@ use crate::coordinator::context::Context;
 use crate::ring::bit;
 
 impl ReadRound {
-    /// The merge of the fetched records. Returns `None` if replicas must be read again first, and sends those
-    /// requests.
+    /// Merges the fetched records. If some replicas must be read again first, sends those requests and
+    /// returns `None`.
     pub(super) fn merge(&mut self, cx: &mut Context<'_>) -> Option<Record> {
         let records = self.replies.iter().filter_map(ReplicaReply::record);
         if let Some(first) = self.first_merge.take() {
@@ -49,8 +51,9 @@ impl ReadRound {
     }
 }
 
-/// The rows of `record` that `merged` lacks although they precede its newest row. For a counter, these
-/// include any newer register, which may have replaced the missing base and needs no other row.
+/// The rows of `record` that `merged` lacks and that are older than the newest row of `merged`. For a
+/// counter, the result also includes a register row that is newer: it may have overwritten the base value
+/// that `merged` lacks, and it cannot introduce a gap because it depends on no earlier row.
 fn preceding_rows(record: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
     let (newest, mut rows) = (merged.newest_version(), RecordBuilder::default());
     record

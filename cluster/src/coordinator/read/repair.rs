@@ -28,7 +28,7 @@ impl ReadRound {
             self.repair(cx, index);
         }
         // Replicas that have not replied probably lack the same rows, so repair them in the background. Skip
-        // fallbacks, which probably lack everything and do not need it.
+        // fallbacks, which probably have no rows of the key and do not need any.
         for (index, node) in self.replicas.iter().filter(|&(index, _)| replied & bit(index) == 0) {
             let is_sent = !self.replicas.is_fallback(index)
                 && !lacking.is_absent()
@@ -53,8 +53,8 @@ impl ReadRound {
         if reply.record().is_none() {
             *reply = ReplicaReply::Record(Record::ABSENT);
         }
-        // If the node is a fallback, store a hint so that the replica that it replaces also receives the
-        // rows.
+        // If the node is a fallback, store a hint so that the rows also reach the replica for which it stands
+        // in.
         let newest = merged.newest_version();
         if self.replicas.is_fallback(index) && !cx.store_hint_on(node, self.replicas.owner(index), newest) {
             cx.shell.drop_hint(cx.key, newest);
@@ -68,7 +68,8 @@ impl ReadRound {
             if self.quorum.status() == QuorumStatus::Met {
                 return Some(Ok(merged.clone()));
             }
-            // No repair is outstanding for a replica that has not replied.
+            // Repairs are awaited only from the replicas that have replied. Keep waiting if those can still
+            // complete the quorum.
             let (replied, pending) = (self.mask(|reply| reply.record().is_some()), self.quorum.pending());
             if self.quorum.is_met_with(replied & pending) {
                 return None;
@@ -104,12 +105,13 @@ pub(crate) fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId
     cx.send(node, &Message::Repair { request, key: cx.key, record: rows.clone() })
 }
 
-/// If separate element rows would repeat more bytes of the key name than this, the shell receives one element
-/// patch, which contains the name once.
+/// Each element row of a collection repeats the key's name. If those repetitions would exceed this many
+/// bytes, the rows are passed to the shell as one *patch* instead: a single row that holds many elements and
+/// contains the name once.
 const PATCH_THRESHOLD_BYTES: usize = 1 << 20;
 
 /// Stores all of `rows` locally. The rows of one event-loop iteration are committed together or in order, so
-/// the result of the last row applies to all.
+/// only the last row carries `ticket`: if it was committed, all of them were.
 pub(crate) fn apply_rows(shell: &mut dyn Shell, ticket: Ticket, key: KeyRef<'_>, rows: &Record) {
     if repeated_name_bytes(key.key, 1) > 0
         && rows.elements().is_some_and(|elements| {

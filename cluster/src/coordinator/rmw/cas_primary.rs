@@ -1,24 +1,25 @@
 //! The primary's side of the compare-and-set (CAS) that serializes read-modify-writes (RMWs), even if several
 //! nodes act as primary.
 //!
-//! The primary computes the row from its local record and proposes it to the other replicas. A replica with
-//! the same record [accepts](crate::coordinator::cas_replica) it. The row is decided once a majority,
-//! including the primary, has accepted it: that majority intersects the quorum of every other acknowledged
-//! write of the key. Only then does the primary store the row and send it to the replicas that reported a
-//! conflict.
+//! The primary computes the row from its local record and proposes it to the other replicas, the *acceptors*.
+//! An acceptor [accepts](crate::coordinator::cas_replica) the row if it has the same record as the primary.
+//! The row is decided once a majority, including the primary, has accepted it: that majority intersects the
+//! quorum of every other acknowledged write of the key. Only then does the primary store the row and send it
+//! to the replicas that reported a conflict.
 //!
 //! - **With three replicas, any one acceptor completes the majority.** It stores the row immediately, so the
-//!   CAS takes a single round.
+//!   CAS takes a single round trip.
 //! - **If several acceptors are needed**, with more replicas or during a ring transition, the CAS is a
-//!   two-phase commit. The acceptors prepare the row, and store it in a second round once a majority has
-//!   prepared. If an acceptor has dropped the row by then, the client learns that the outcome is unknown.
+//!   two-phase commit. The acceptors prepare the row, and store it in a second round trip once a majority has
+//!   prepared. If an acceptor has timed out and dropped the row by then, the client learns that the outcome
+//!   is unknown.
 //!
 //! If too few replicas accept, no replica has stored the row. The primary then unlocks the key, performs a
 //! normal read, whose read repair makes the replicas converge, and retries.
 //!
-//! A blind write that the primary has missed may have an older version than the row. Every replica in the
-//! majority reports that to the write's coordinator ([`Message::Superseded`]), which resends the write with a
-//! new version.
+//! A concurrent blind write that the primary has not seen may have an older version than the RMW's row, and
+//! would then be lost. To prevent that, every replica in the majority answers such a write with
+//! [`Message::Superseded`], and the write's coordinator resends it with a new version.
 
 use gyre_storage::{Hlc, Record, Version};
 
@@ -68,8 +69,8 @@ impl Acceptors {
         }
     }
 
-    /// The acceptors among `replicas` for a `primary` that has no vote. Returns `None` if they are not a
-    /// majority.
+    /// The acceptors among `replicas` for a `primary` that does not count toward the majority, because it
+    /// cannot read its own record. Returns `None` if they are not a majority.
     pub(super) fn excluding_primary(replicas: &Replicas, primary: NodeId) -> Option<Acceptors> {
         let mask = replicas.live_owners() & !replicas.index_of(primary).map_or(0, bit);
         let is_majority = replicas.quorum(Consistency::Quorum).is_met_with(mask);
@@ -95,7 +96,7 @@ pub(super) struct CasRound {
     row: NewRow,
     version: Version,
     pub(super) reply: RmwReply,
-    /// The fields of the same names in [`Message::Cas`].
+    /// This field and the next two are sent in [`Message::Cas`], which describes them.
     requested_at: Hlc,
     expected_digest: u64,
     quorum_mode: QuorumMode,
@@ -104,9 +105,10 @@ pub(super) struct CasRound {
     conflicted: u8,
     /// The mask of the replicas on which a transaction on the key is in doubt.
     blocked: u8,
-    /// The primary's bit in these masks; 0 if it has no vote.
+    /// The primary's bit in these masks; 0 if the primary does not count toward the majority.
     primary_bit: u8,
-    /// The index of each replica that has prepared the row, and that replica's ID for it.
+    /// The index of each replica that has prepared the row, and the ID that the replica has assigned to the
+    /// prepared row.
     prepared: Vec<(usize, RequestId)>,
     /// Tracks the majority of replicas that have accepted and stored the row.
     accepted: Quorum,
@@ -121,7 +123,8 @@ pub(super) struct CasRound {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CasProgress {
     Pending,
-    /// The row is decided and the write level is met, so the reply can be sent.
+    /// The row is decided and enough replicas have stored it for the consistency level, so the reply can be
+    /// sent.
     Done,
     /// No replica has stored the row, and none will.
     Rejected,
@@ -186,17 +189,20 @@ impl CasRound {
         }
     }
 
-    /// Whether the row is undecided, and an acceptor that could decide it has reported a conflict.
+    /// Whether the row is undecided, and a conflict was reported by an acceptor whose acceptance alone would
+    /// decide it.
     pub(super) fn may_repeat(&self) -> bool {
         !self.is_decided && !self.is_two_phase && self.conflicted != 0
     }
 
-    /// Whether `record` is the one from which the row was computed, or has the row as its newest.
+    /// Whether `record` is the one from which the row was computed, or already contains the row and no newer
+    /// one.
     pub(super) fn is_applicable_to(&self, record: &Record) -> bool {
         record.digest() == self.expected_digest || record.newest_version() == self.version
     }
 
-    /// Proposes the row again, in the new round `write`, to the acceptors that have reported a conflict.
+    /// Proposes the row again to the acceptors that have reported a conflict. `write` tracks the replies to
+    /// this new attempt.
     pub(super) fn repeat(&mut self, cx: &mut Context<'_>, write: &WriteRound) {
         assert!(self.may_repeat() && self.is_in_doubt, "only a CAS with an unknown outcome is repeated");
         let acceptors = std::mem::take(&mut self.conflicted);
@@ -204,7 +210,7 @@ impl CasRound {
         self.send_to(cx, write, acceptors, CasMode::Resolve);
     }
 
-    /// Handles a response that `write` has already processed.
+    /// Handles a replica's response. The caller must have passed it to `write` first.
     pub(super) fn on_response(&mut self, cx: &mut Context<'_>, write: &mut WriteRound, response: &Response) {
         let position = write.replicas.index_of(response.from).filter(|_| write.matches_response(response));
         let Some(index) = position.filter(|&index| self.requested & bit(index) != 0) else { return };

@@ -30,10 +30,14 @@ impl RmwOp {
 
     /// The `acceptors` that may accept a row of `cell`; `None` if repeating the command is unsafe.
     ///
-    /// The first attempt may be stored on one replica that the new primary has not read. A newer register row
-    /// supersedes it, but element rows are merged, so the command would take effect twice. With three
-    /// replicas, the one that is neither the old nor the new primary proves, by accepting the new row, that
-    /// there is no such row. With more replicas, the row may be on the former primary alone.
+    /// The first attempt of the RMW may have left a row on one replica that the new primary has not read. For
+    /// a string that is harmless, because the new row supersedes it. But the element rows of a collection are
+    /// merged, so the command would take effect twice.
+    ///
+    /// With three replicas, the only permitted acceptor is therefore the replica that is neither the former
+    /// nor the new primary. If it accepts the new row, it has not accepted the first attempt, so no replica
+    /// has stored that attempt. With more replicas, no such proof is possible, because the former primary may
+    /// be the only replica that has stored the row.
     pub(super) fn acceptors_for(&self, cell: Cell, acceptors: Acceptors) -> Option<Acceptors> {
         let Some(failover) = self.failed_over.filter(|_| cell != Cell::Register) else {
             return Some(acceptors);
@@ -53,7 +57,7 @@ impl RmwOp {
         is_fenced.then(|| Action::fail(Failure::NoPrimary))
     }
 
-    /// The nodes that forwarded this RMW or another member of its group.
+    /// The nodes that forwarded this RMW or another RMW in the same group commit.
     pub(super) fn forwarders(&self) -> impl Iterator<Item = Forwarder> {
         self.forwarder.into_iter().chain(self.group.forwarders())
     }

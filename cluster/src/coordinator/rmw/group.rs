@@ -1,9 +1,9 @@
 //! Group commit of the read-modify-writes (RMWs) that wait for the same key.
 //!
 //! While an operation waits for the lock, compatible RMWs on the same key *join* it. Once it holds the lock,
-//! it applies them in order and commits the result as one row in one round. A hot key therefore costs one
-//! commit and one message per event-loop iteration instead of per command, and the waiters need not acquire
-//! the lock one by one.
+//! it applies them in order and commits the result as one row in one round trip. A hot key therefore costs
+//! one commit and one message per event-loop iteration instead of one per command, and the waiters need not
+//! acquire the lock one by one.
 
 use gyre_storage::{KeyRef, Projection, Record, UnixMillis};
 
@@ -31,7 +31,8 @@ const BYTES_MAX: usize = 1 << 20;
 pub(super) struct Group {
     joined: Vec<Joined>,
     bytes: usize,
-    /// Each member's reply if the commit succeeds, starting with that of the operation itself.
+    /// The reply that each RMW of the group gets if the commit succeeds. The first belongs to the RMW that
+    /// the others joined.
     replies: Vec<Result<RmwReply, RmwError>>,
 }
 
@@ -125,8 +126,8 @@ impl Group {
         Some(element_ids)
     }
 
-    /// Applies `first` and then the other members to `record`. The reply is the last successful one, which
-    /// for increments is the final sum.
+    /// Applies `first` and then the other members to `record`. Returns the combined row and the reply of the
+    /// last RMW that succeeded, which for increments is the final sum.
     pub(super) fn apply(
         &mut self,
         first: &RmwBuf,
@@ -144,7 +145,8 @@ impl Group {
 
     /// Distributes the group's `outcome` to the joined members, and returns the outcome of the first member.
     pub(super) fn distribute_outcome(&mut self, cx: &mut Context<'_>, outcome: &Outcome) -> Outcome {
-        // If other nodes increment concurrently, the sum differs from the expected one.
+        // For increments: if the sum in `outcome` differs from the last sum that was computed here, because
+        // other nodes incremented the counter concurrently, add the difference to every member's reply.
         let expected = self.replies.iter().rev().find_map(|reply| reply.as_ref().ok());
         let offset = match (outcome, expected) {
             (Outcome::Modified(RmwReply::Integer(sum)), Some(RmwReply::Integer(expected))) => {

@@ -1,9 +1,9 @@
 //! How a read-modify-write takes and releases the lock of its key.
 //!
 //! A client may have several increments of one key in flight, and they must take effect in order. An
-//! operation releases the key's lock before it retries, so that lock alone would let later ones overtake it.
-//! Increments therefore first wait in a queue. The queue is a second lock, which each increment holds until
-//! it ends.
+//! operation releases the key's lock before it retries, so that lock alone would let a later increment
+//! overtake an earlier one. Increments therefore first wait in a queue. The queue is a second lock, which
+//! each increment holds until it ends.
 
 use super::{RmwOp, RmwPhase};
 use crate::coordinator::context::Context;
@@ -11,7 +11,7 @@ use crate::coordinator::locks::{LockRequest, LockResult, WaitPolicy};
 use crate::coordinator::operation::Action;
 use crate::coordinator::rmw_buf::RmwBuf;
 
-/// The lock that queues the increments of keys that hash to `key_hash`.
+/// The ID of the second lock, which serves as the queue of increments for the keys that hash to `key_hash`.
 const fn queue_lock_of(key_hash: u64) -> u64 {
     key_hash ^ 1
 }
@@ -22,8 +22,9 @@ impl RmwOp {
         LockRequest::for_rmw(cx.env.config.node, index, WaitPolicy::Any)
     }
 
-    /// Acquires the key's lock, then continues. Other operations may [join](super::group) this one while it
-    /// waits, unless they would bypass the queue of increments.
+    /// Acquires the key's lock, then continues. Other RMWs may [join](super::group) this one in a group
+    /// commit while it waits. An increment can be joined only until it reaches the front of the queue of
+    /// increments, because a later increment could otherwise overtake those that are still queued.
     pub(super) fn lock(&mut self, cx: &mut Context<'_>) -> Action {
         assert!(!self.is_locked, "the operation already holds the key's lock");
         let (key_hash, lock_request) = (cx.key.hash64(), self.lock_request(cx));
@@ -64,7 +65,8 @@ impl RmwOp {
         }
     }
 
-    /// Releases both locks, and the [reservation](super::resolve).
+    /// Releases whichever of these the operation holds: the key's [reservation](super::resolve), the key's
+    /// lock, and the front of the queue of increments.
     pub(super) fn release(&mut self, cx: &mut Context<'_>) {
         if std::mem::take(&mut self.is_reserved) {
             cx.env.config.transactions.release(cx.key.hash64());

@@ -1,13 +1,16 @@
-//! Resolves a compare-and-set (CAS) that one acceptor has rejected and the other has not answered.
+//! Resolves a compare-and-set (CAS) whose outcome is unknown, because one of the two *acceptors* (the
+//! replicas other than the primary) has rejected the row and the other has not answered.
 //!
 //! The unresponsive acceptor may have stored the row, or may store it when it resumes. If the other two
-//! replicas continued without the row, it would later be merged into their records as a write that precedes
-//! their newer rows. So, like a Paxos proposer that adopts a value that may have been chosen, the primary
-//! completes this CAS before it allows another:
+//! replicas continued without the row, it would later be merged into their records, although their newer rows
+//! were computed as if that write had never happened. So, like a Paxos proposer that adopts a value that may
+//! have been chosen, the primary completes this CAS before it allows another:
 //!
-//! 1. It reserves the key, so that it rejects all other writers. Keeping the lock instead could deadlock
-//!    with a transaction that has locked the key on the acceptor.
-//! 2. It reads the key at QUORUM, which waits for intents and repairs an acceptor that is behind.
+//! 1. It *reserves* the key and releases the key's lock. A reservation makes this node reject all other
+//!    writers of the key, whereas the lock makes them wait. Keeping the lock instead could deadlock with a
+//!    transaction that has locked the key on the acceptor.
+//! 2. It reads the key at QUORUM, which waits for prepared transactions on the key and repairs an acceptor
+//!    that is behind.
 //! 3. If the key is unchanged, it proposes the same row again. Otherwise the record either includes the row
 //!    or has been changed by a majority that lacked it, and the client is told that the outcome is unknown.
 
@@ -47,7 +50,8 @@ impl RmwOp {
         self.advance(cx)
     }
 
-    /// Continues after the read, whose result is `record` if it has succeeded.
+    /// Continues after the read, and proposes the row again if the key is unchanged. `record` is the result
+    /// of the read, or `None` if the read has failed.
     pub(super) fn propose_again(&mut self, cx: &mut Context<'_>, record: Option<&Record>) -> Action {
         let (quorum, is_abandoned) =
             (self.write_quorum(), self.has_forwarder_timed_out(cx) || self.is_fenced_by_failover(cx));

@@ -1,4 +1,4 @@
-//! INCR: counter cells that are committed by compare-and-set.
+//! Tests of `INCR`, which writes this node's counter cell and commits it by compare-and-set.
 
 use super::{Harness, ONE, QUORUM, WALL_CLOCK, counter, timeout, unavailable, value, version};
 use crate::coordinator::Tag;
@@ -9,7 +9,7 @@ use crate::rmw::{Rmw, RmwError, RmwReply};
 
 use gyre_storage::{Record, UnixMillis, ValueView, Version};
 
-/// The actor of the test node's own cells.
+/// The actor as which the node under test writes its counter cells.
 const ACTOR: u64 = 11;
 
 fn add_at(harness: &mut Harness, delta: i64, level: Consistency) -> Tag {
@@ -33,7 +33,8 @@ impl Harness {
         }
     }
 
-    /// Nodes 2 and 3 serve requests from the record `remote` until the operation `tag` has ended.
+    /// Lets nodes 2 and 3 answer requests as replicas that hold the record `remote`, until the operation
+    /// `tag` has ended. Returns its outcome.
     fn serve_all(&mut self, tag: Tag, remote: &Record) -> Outcome {
         for _ in 0..10 {
             for node in [2, 3] {
@@ -169,7 +170,8 @@ fn a_new_actor_does_not_modify_the_cell_of_the_old_one() {
     let tag = add(&mut harness, 2);
     let row = harness.cas_row();
     assert_eq!(harness.serve_all(tag, &before), integer(32));
-    // If a replica has increments of the old actor that this node has lost, they still count.
+    // Another replica may have increments of the old actor that this node has lost. After a merge, those
+    // increments still count toward the value.
     let more_complete = counter(ACTOR - 1, 8, Version::ZERO, 31).merge(&row);
     assert_eq!(more_complete.merge(&before).view(WALL_CLOCK), Some(ValueView::Integer(33)));
 }
@@ -219,7 +221,7 @@ fn without_cas_a_node_with_a_failed_store_rejects_increments() {
     assert_eq!(harness.outcome(tag), unavailable(1, 0));
     assert!(
         harness.shell.sent.is_empty(),
-        "a cell that lacks the first increment would undo it on the replicas"
+        "a new row would lack the first increment, and would overwrite that increment on the other replicas"
     );
     assert!(harness.shell.locks.is_empty());
 }
@@ -230,7 +232,8 @@ fn a_node_that_may_lack_its_own_cell_reads_a_quorum_of_the_others() {
         let mut harness = Harness::new();
         harness.shell.record = None;
         let tag = add_at(&mut harness, 2, level);
-        // The node reads once for its own cell, and once as a replica in the quorum read.
+        // This node reads its store twice: once to get its own counter cell, and once as a replica in the
+        // quorum read. Both reads fail.
         for _ in 0..2 {
             for ticket in std::mem::take(&mut harness.shell.disk_reads) {
                 harness.core.on_local_record(&mut harness.shell, harness.now, ticket, None);
@@ -242,7 +245,7 @@ fn a_node_that_may_lack_its_own_cell_reads_a_quorum_of_the_others() {
         harness.serve(3, &stored);
         if level == QUORUM {
             for node in [2, 3] {
-                assert!(harness.shell.row_batch.is_empty(), "both others must accept: this node has no vote");
+                assert!(harness.shell.row_batch.is_empty(), "both peers must accept the row first");
                 harness
                     .reply(node, |_, request| Message::CasPrepared { request, prepared_id: RequestId(node) });
             }

@@ -1,4 +1,4 @@
-//! Key counts: exactly one replica counts each slot.
+//! Tests of counting the keys in the cluster. The keys of each slot must be counted by exactly one replica.
 
 use gyre_storage::{KeyCount, SLOTS, SlotSet};
 
@@ -13,18 +13,19 @@ fn start_count(harness: &mut Harness) -> Tag {
     tag
 }
 
+/// The counts of two databases: database 0 is empty, and database 1 has `keys` keys, all with an expiry.
 fn keys(keys: u64) -> Vec<KeyCount> {
     vec![KeyCount::default(), KeyCount { keys, expiring: keys, ttl_ms: 10 * keys }]
 }
 
-/// This node counts the requested slots, with one key per slot.
+/// Lets this node's store answer the oldest count request with one key per slot. Returns the requested slots.
 fn count_locally(harness: &mut Harness) -> SlotSet {
     let (ticket, slots) = harness.shell.counts.remove(0);
     harness.core.on_counted(&mut harness.shell, harness.now, ticket, Some(keys(slots.len() as u64)));
     slots
 }
 
-/// `node` counts the requested slots.
+/// Like `count_locally`, for the peer `node`.
 fn count_at(harness: &mut Harness, node: u64) -> SlotSet {
     let mut counted = SlotSet::default();
     harness.reply(node, |message, request| {

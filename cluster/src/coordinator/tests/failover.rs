@@ -16,14 +16,16 @@ use crate::rmw::{Rmw, RmwReply, put_command};
 const ADD: Rmw<'static> = Rmw::Add { delta: 1 };
 const APPEND: Rmw<'static> = Rmw::Append { value: b"!", bytes_max: 100 };
 
-/// Four nodes. Node 1 is not a replica of the key; node 2 is its primary, and node 3 is next.
+/// A cluster of four nodes. Node 1 is not a replica of the key. Node 2 is the key's primary, and node 3 is
+/// the next replica in the preference list.
 fn harness() -> Harness {
     Harness::with_nodes(4, |replicas| {
         replicas[..2] == [NodeId(2), NodeId(3)] && !replicas.contains(&NodeId(1))
     })
 }
 
-/// `None` unless an RMW was forwarded to `node`; otherwise whether a previous primary may have applied it.
+/// Whether the RMW that was forwarded to `node` is marked as a failover, which means that a former primary
+/// may have applied it. Returns `None` if no RMW was forwarded to `node`.
 fn is_failover(harness: &Harness, node: u64) -> Option<bool> {
     match harness.requests(node)[..] {
         [(_, Message::Rmw { former_primary, .. })] => Some(former_primary.is_some()),
@@ -31,6 +33,7 @@ fn is_failover(harness: &Harness, node: u64) -> Option<bool> {
     }
 }
 
+/// Lets `node` decline to act as primary for the RMW that was forwarded to it.
 fn reject(harness: &mut Harness, node: u64) {
     harness.reply(node, |_, request| Message::Failed { request, reason: Reason::NotReplica });
 }
@@ -58,7 +61,7 @@ fn an_rmw_unanswered_at_a_graceful_shutdown_goes_to_the_next_replica() {
         result: Ok(RmwReply::Integer(1)),
     });
     harness.core.peer_closing(&mut harness.shell, harness.now, NodeId(3));
-    assert!(harness.is_pending(second), "the RMW was forwarded to another node");
+    assert!(harness.is_pending(second), "the RMW was forwarded to node 2, not to node 3");
     harness.core.peer_closing(&mut harness.shell, harness.now, NodeId(2));
     harness.disconnect(2);
     assert_eq!(harness.outcome(first), Outcome::Modified(RmwReply::Integer(1)));
@@ -91,7 +94,8 @@ fn a_command_that_may_have_crashed_its_primary_is_not_sent_to_the_next_replica()
     assert_eq!(is_failover(&harness, 3), Some(false), "later commands go to the next replica");
 }
 
-/// Node 2 sends node 1 an RMW that has failed over from node 3. Node 1 then reads `record`.
+/// Returns a harness in which node 2 has sent node 1 an RMW that has failed over from node 3. As the new
+/// primary, node 1 has fenced node 3, and has then read `record` from a quorum.
 fn harness_after_failover(rmw: Rmw<'_>, record: &Record) -> Harness {
     let mut harness = Harness::new();
     harness.shell.record = Some(record.clone());
@@ -125,8 +129,9 @@ fn an_rmw_that_may_have_been_applied_is_not_applied_again() {
     assert!(harness.shell.row_batch.is_empty() && harness.shell.locks.is_empty());
 }
 
-/// Found by simulation seeds 3005 and 3060 with five nodes. Node 2 may have accepted the first attempt, which
-/// node 3 would not know.
+/// A push has failed over from node 3 to this node. Node 2 may have accepted the first attempt without node 3
+/// knowing it. If node 3 could accept the second attempt, the element might be pushed twice, so only node 2
+/// is asked. The simulation found this bug with seeds 3005 and 3060 on five nodes.
 #[test]
 fn the_former_primary_does_not_accept_a_repeated_push() {
     let mut commands = Vec::new();
@@ -135,7 +140,7 @@ fn the_former_primary_does_not_accept_a_repeated_push() {
     harness.shell.record = Some(Record::ABSENT);
     harness.receive_rmw(2, Rmw::Collection { commands: &commands }, (QUORUM, QUORUM), true);
     let reader = harness.shell.sent.last().unwrap().to.0;
-    // The two announcements of the failover have no reply.
+    // Discard the `Failover` messages to nodes 2 and 3, which need no reply.
     harness.shell.sent.drain(..2);
     harness.serve(reader, &Record::ABSENT);
     assert!(matches!(harness.requests(2)[..], [(_, Message::Cas { .. })]));
@@ -213,6 +218,7 @@ fn a_primary_that_needs_fallbacks_declines_a_command_that_may_fail_over() {
         [Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica }]
     );
     assert!(harness.shell.sent.is_empty());
+    // The primary does execute a command that cannot fail over.
     harness.receive_from(6, forwarded(false, harness.now.wall));
-    assert!(harness.responses().len() == 1 && !harness.shell.sent.is_empty(), "it uses fallbacks");
+    assert!(harness.responses().len() == 1 && !harness.shell.sent.is_empty(), "fallbacks are used");
 }

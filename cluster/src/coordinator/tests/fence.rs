@@ -1,9 +1,11 @@
-//! Epoch fencing and the announcement of epochs to peers.
+//! Tests of epoch fencing. A node announces to its peers the epoch of the ring by which it routes requests.
+//! Once a node has set a fence at an epoch, it rejects the requests of peers that have not announced that
+//! epoch.
 
 use super::*;
 
-/// Node 1 as the first of three replicas in epoch 1, and a next ring in which a fourth node replaces it for
-/// every key.
+/// Returns a harness in epoch 1, in which node 1 is the first of three replicas. Also returns the ring of the
+/// next epoch, in which node 4 has replaced node 1 for every key.
 fn harness() -> (Harness, Arc<Ring>) {
     let mut harness = Harness::new();
     harness.core.resume_at_epoch(1);
@@ -37,7 +39,7 @@ fn the_new_epoch_is_announced_once_operations_on_the_old_ring_have_ended() {
     harness.core.set_ring(next, 2);
     harness.advance_ms(1);
     assert_eq!(announced(&harness, 2), None, "the write is still in flight on the old ring");
-    assert!(!harness.core.fence(2, true), "even a forced fence waits for local operations");
+    assert!(!harness.core.fence(2, true), "even a forced fence waits for this node's own operations");
     harness.commit_batch(true);
     harness.serve(2, &Record::ABSENT);
     harness.serve(3, &Record::ABSENT);
@@ -56,6 +58,7 @@ fn a_fence_rejects_peers_that_have_not_announced_its_epoch() {
     assert!(!harness.core.fence(2, false), "a peer may still route requests by the old ring");
     receive_read(&mut harness);
     assert!(matches!(harness.responses()[..], [Message::Found { .. }]));
+    // The argument `true` forces the fence: it is set without waiting for peers to announce the new epoch.
     assert!(harness.core.fence(2, true));
     receive_read(&mut harness);
     let rejection = Message::Failed { request: PEER_REQUEST_ID, reason: Reason::NotReplica };
@@ -75,7 +78,8 @@ fn an_rmw_routed_by_the_former_ring_is_served_until_that_ring_is_fenced() {
     assert!(harness.responses().is_empty(), "this node executes the RMW");
     assert!(!harness.shell.locks.is_empty());
     harness.advance_ms(2_000);
-    // A peer that knows the new ring never contacts this node, and the fence rejects all others.
+    // A peer that routes by the new ring never forwards an RMW to this node, and the fence rejects peers that
+    // route by the old ring. Once the fence is set, this node therefore stops acting as primary.
     receive_epoch(&mut harness, 2);
     harness.advance_ms(1);
     assert!(harness.core.fence(2, false));

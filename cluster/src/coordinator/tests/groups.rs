@@ -10,6 +10,8 @@ use crate::message::Message;
 use crate::outcome::Outcome;
 use crate::rmw::{Rmw, RmwError, RmwReply, put_command};
 
+/// Starts a command on the collection at the harness's key. `args` holds the command's name and its arguments
+/// after the key.
 fn run(harness: &mut Harness, args: &[&[u8]]) -> Tag {
     let mut commands = Vec::new();
     put_command(&mut commands, args[0], args[1..].iter().copied());
@@ -24,7 +26,7 @@ fn outcome_of(reply: Result<CollectionReply, CollectionError>) -> Outcome {
     Outcome::Modified(RmwReply::Replies(vec![reply]))
 }
 
-/// Grants the lock to the next waiter.
+/// Notifies the next waiting operation that it has been granted the lock.
 fn grant_next_lock(harness: &mut Harness) {
     let (op, hash) = harness.shell.granted_locks.remove(0);
     harness.core.on_locked(&mut harness.shell, harness.now, op, hash);
@@ -84,11 +86,13 @@ fn only_compatible_rmws_of_the_same_level_form_a_group() {
     add(&mut harness, 1);
     add(&mut harness, 1);
     harness.rmw(&Rmw::Delete, (QUORUM, QUORUM));
-    // This increment must not join a group that precedes the deletion.
+    // This increment must not join the group of the previous increment, because it would then overtake the
+    // deletion.
     add(&mut harness, 1);
     harness.rmw(&Rmw::Add { delta: 1 }, (QUORUM, Consistency::All));
     let waiting =
         harness.shell.locks.values_mut().flat_map(|key| std::iter::from_fn(|| key.release())).count();
+    // The first RMW holds the lock. Each of the other four waits separately, so none has joined a group.
     assert_eq!(waiting, 4);
 }
 
@@ -107,7 +111,7 @@ fn the_members_of_a_group_time_out_with_its_first_member() {
     harness.advance_ms(1_000);
     assert!(
         !harness.is_pending(second) && !harness.is_pending(third),
-        "a member ends with the operation that it has joined"
+        "the third increment has joined the group of the second, and ends together with it"
     );
     assert_eq!(harness.core.in_flight(), 0);
 }

@@ -1,4 +1,6 @@
-//! Stale replicas and their hint holders: which replies count toward a read quorum.
+//! Tests of which replies count toward a read quorum during hinted handoff. A replica is *stale* while
+//! another node, its hint holder, still has writes to deliver to it. The reply of a stale replica counts only
+//! together with the replies of its hint holders.
 
 use super::*;
 use crate::gossip::HintTargetSet;
@@ -44,7 +46,8 @@ fn stale_replicas_count_only_together_with_their_hint_holders() {
     let newest = value(7, b"new");
     harness.serve(hint_holder, &newest);
     harness.serve(hint_holder, &newest);
-    // Two replicas store the row before the read returns it. No other node is repaired.
+    // Read repair stores the row on two replicas before the read returns it. The hint holder and the other
+    // fallback receive no repair.
     harness.commit_batch(true);
     harness.serve(stale[0], &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Record(newest));

@@ -1,5 +1,7 @@
-//! Unit tests of the coordinator against a scripted shell, which check the messages that it sends and when it
-//! replies.
+//! Unit tests of the coordinator. They run it with a mock shell (its I/O layer), play the part of the other
+//! nodes, and check which messages it sends and when it reports an outcome.
+//!
+//! The coordinator under test runs on node 1, which the tests call "this node".
 
 mod counters;
 mod counts;
@@ -50,14 +52,15 @@ use crate::topology::DatabaseRange;
 const QUORUM: Consistency = Consistency::Quorum;
 const ONE: Consistency = Consistency::One;
 const ALL: Consistency = Consistency::All;
+/// The link on which all messages from peers arrive.
 const LINK: LinkId = LinkId(77);
 /// The ID of a peer's request.
 const PEER_REQUEST_ID: RequestId = RequestId(5);
-/// The request timestamp of a forwarded read-modify-write (RMW).
+/// The time at which a peer requested the read-modify-write (RMW) that it forwards to this node.
 const REQUESTED_AT: Hlc = Hlc(1_000_000 << 16);
 const WALL_CLOCK: UnixMillis = UnixMillis(1_000_000);
 
-/// A message that was sent.
+/// A message that this node has sent to a peer.
 #[derive(Debug)]
 struct Sent {
     to: NodeId,
@@ -69,11 +72,15 @@ struct Sent {
 #[derive(Default)]
 struct MockShell {
     sent: Vec<Sent>,
+    /// The encoded replies that this node has sent to the requests of peers.
     responses: Vec<Vec<u8>>,
+    /// The rows in the current batch, which is not committed yet.
     row_batch: Vec<(Ticket, Record)>,
-    /// The transaction log updates in the current batch, and the log on disk.
+    /// The updates of the transaction log in the current batch.
     log_batch: Vec<(Ticket, Vec<u8>, Option<Vec<u8>>)>,
+    /// The transaction log on disk.
     log: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// Whether all slots are incomplete, as after the loss of a disk.
     has_lost_rows: bool,
     /// Hints stored locally: the target and the version that it missed.
     hints: Vec<(NodeId, Version)>,
@@ -81,24 +88,28 @@ struct MockShell {
     flushes: Vec<(Ticket, DatabaseRange, Version)>,
     scans: Vec<(Ticket, ScanRange)>,
     counts: Vec<(Ticket, SlotSet)>,
-    /// The local record in memory; if `None`, reads go to disk.
+    /// The local record, which is returned for every key. If it is `None`, reads are added to `disk_reads`,
+    /// and the test must deliver their results.
     record: Option<Record>,
     /// An upper bound on the timestamp of any local string value.
     newest_value: Hlc,
     /// The timestamp of the newest RMW that has started on this node, on any key.
     newest_rmw: Hlc,
-    /// The timestamp of the newest in-doubt RMW, on any key.
+    /// The timestamp of the newest RMW whose outcome is unknown, on any key.
     newest_in_doubt: Hlc,
     /// RMWs requested up to this time have failed over to another node.
     fenced_until: Hlc,
-    /// The local record without the value of its large string.
+    /// If set, the record that is returned to reads that need only versions. It stands for the record of a
+    /// large string whose value has not been loaded.
     record_without_value: Option<Record>,
     disk_reads: Vec<Ticket>,
+    /// Peers to which no message can be sent, because their send queues are full.
     full_queues: HashSet<NodeId>,
     /// Peers whose links have stalled, and since when.
     stalled: HashMap<NodeId, MonoMicros>,
     has_store_failed: bool,
     locks: HashMap<u64, LockedKey<OpId>>,
+    /// Locks that have passed to a waiting operation, which has not been notified yet.
     granted_locks: Vec<(OpId, u64)>,
     finished: Vec<(Tag, Outcome)>,
     receipts: HashMap<Tag, Receipt>,
@@ -221,24 +232,27 @@ impl Shell for MockShell {
     }
 }
 
-/// A coordinator on node 1 of a cluster with three replicas per key and all peers alive.
+/// A coordinator on node 1 of a cluster with three replicas per key. Initially, all peers are alive.
 struct Harness {
     core: Coordinator,
     shell: MockShell,
     now: Now,
     clock: Arc<HybridClock>,
+    /// The key that the tests read and write.
     key: String,
+    /// The preference list of `key`.
     replicas: Vec<NodeId>,
     last_tag: u64,
 }
 
 impl Harness {
-    /// Three nodes, and a key of which node 1 is the first replica.
+    /// Creates a cluster of three nodes, and chooses a key of which node 1 is the first replica.
     fn new() -> Harness {
         Harness::with_nodes(3, |replicas| replicas[0] == NodeId(1))
     }
 
-    /// `nodes` nodes, and a key whose preference list satisfies `is_suitable`.
+    /// Creates a cluster with the given number of `nodes`, and chooses a key whose preference list satisfies
+    /// `is_suitable`.
     fn with_nodes(nodes: u64, is_suitable: impl Fn(&[NodeId]) -> bool) -> Harness {
         let member = |id| RingMember::new(NodeId(id), 16);
         let ring = Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), 3));
@@ -253,12 +267,14 @@ impl Harness {
         let mut shell = MockShell { record: Some(Record::ABSENT), ..MockShell::default() };
         let now = Now { mono: MonoMicros(1_000_000), wall: WALL_CLOCK };
         (2..=nodes).for_each(|peer| core.peer_up(&mut shell, NodeId(peer)));
-        // Pretend that the peers connected long ago.
+        // Pretend that the peers connected long ago, so that none of them is assumed to be waiting for hinted
+        // handoff, and a peer that disconnects immediately counts as down.
         core.env.peers.hint_holders = HintHolders::default();
         core.env.peers.settled_at = Some(MonoMicros(0));
         Harness { core, shell, now, clock, key, replicas, last_tag: 0 }
     }
 
+    /// Returns a new tag. A tag identifies an operation when its outcome is reported.
     fn tag(&mut self) -> Tag {
         self.last_tag += 1;
         Tag(self.last_tag)
@@ -290,8 +306,8 @@ impl Harness {
         self.receive_rmw(node, rmw, levels, false);
     }
 
-    /// Like `forward_from`. If `is_failover`, the RMW is a failover from node 3, which received it at
-    /// [`REQUESTED_AT`] and became unresponsive.
+    /// Like `forward_from`. If `is_failover` is set, the RMW was first sent to node 3 at [`REQUESTED_AT`],
+    /// and has failed over to this node because node 3 became unresponsive.
     fn receive_rmw(&mut self, node: u64, rmw: Rmw<'_>, levels: impl Into<Levels>, is_failover: bool) {
         let (key, deadline) = (KeyRef::new(0, self.key.as_bytes()), self.now.wall);
         let (request, requested_at, levels) = (PEER_REQUEST_ID, REQUESTED_AT, levels.into());
@@ -312,7 +328,7 @@ impl Harness {
         sent.map(|(at, sent)| (at, Message::decode(&sent.bytes).unwrap())).collect()
     }
 
-    /// Replies to the oldest unanswered request to `node`.
+    /// Lets `node` answer its oldest unanswered request with the message that `reply` returns.
     fn reply(&mut self, node: u64, reply: impl FnOnce(&Message<'_>, RequestId) -> Message<'static>) {
         let requests = self.requests(node);
         let (at, message) = requests.first().expect("the node has an unanswered request");
@@ -339,7 +355,7 @@ impl Harness {
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
     }
 
-    /// `node` serves its oldest unanswered request from `record`.
+    /// Lets `node` answer its oldest unanswered request as a replica that holds `record` would.
     fn serve(&mut self, node: u64, record: &Record) {
         let record = record.clone();
         self.reply(node, |message, request| match message {
@@ -354,11 +370,13 @@ impl Harness {
         });
     }
 
+    /// Lets `node` answer its oldest unanswered request with a storage error.
     fn reject(&mut self, node: u64) {
         self.reply(node, |_, request| Message::Failed { request, reason: Reason::Storage });
     }
 
-    /// Commits this node's batch, or fails it unless `is_stored`.
+    /// Commits this node's current batch. The commit succeeds if `is_stored` is set, and otherwise fails with
+    /// a storage error.
     fn commit_batch(&mut self, is_stored: bool) {
         let row_batch = std::mem::take(&mut self.shell.row_batch);
         for (ticket, key, value) in std::mem::take(&mut self.shell.log_batch) {
@@ -403,7 +421,7 @@ impl Harness {
         self.core.peer_down(&mut self.shell, self.now, NodeId(node));
     }
 
-    /// The outcome of `tag`, which must have been reported exactly once.
+    /// The outcome of the operation `tag`, which must have been reported exactly once.
     fn outcome(&self, tag: Tag) -> Outcome {
         let mut outcomes = self.shell.finished.iter().filter(|(finished, _)| *finished == tag);
         let (_, outcome) = outcomes.next().unwrap_or_else(|| panic!("{tag:?} has not ended"));
@@ -428,7 +446,8 @@ fn unavailable(needed: usize, alive: usize) -> Outcome {
     Outcome::Failed(Failure::Unavailable { needed, alive })
 }
 
-/// A version much older than any that the harness assigns.
+/// A version that another node has assigned at `hlc`. Most tests pass a small number, which makes the version
+/// much older than any that this node assigns.
 fn version(hlc: u64) -> Version {
     Version { hlc: Hlc(hlc), node: 9 }
 }
@@ -438,6 +457,8 @@ fn value(hlc: u64, value: &[u8]) -> Record {
     Record::from_register(version(hlc), None, Some(value))
 }
 
+/// The record of one counter cell, written at `hlc`: `actor` has added `sum` to the value whose version is
+/// `base`.
 fn counter(actor: u64, hlc: u64, base: Version, sum: i64) -> Record {
     Record::from_row(&Row {
         key: KeyRef::new(0, b""),

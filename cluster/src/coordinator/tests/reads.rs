@@ -66,7 +66,8 @@ fn large_records_are_compared_for_a_while_before_they_are_fetched() {
         let tag = harness.read(QUORUM);
         let other = harness.shell.sent[0].to.0;
         harness.serve(other, &new);
-        // A few retries are immediate; later ones follow a pause.
+        // The coordinator requests the digest again. The first few of these retries are immediate, and later
+        // ones follow a pause.
         while !harness.requests(2).is_empty() {
             assert!(matches!(harness.requests(2)[0].1, Message::Digest { .. }));
             harness.serve(2, &new);
@@ -112,7 +113,8 @@ fn a_large_collection_is_sent_only_if_the_whole_key_is_requested() {
     }
 }
 
-/// Found by simulation seed 1409 with three nodes.
+/// A removed element does not affect the digest, so two replicas can have the same digest although only one
+/// of them has the element's tombstone. The simulation found this bug with seed 1409 on three nodes.
 #[test]
 fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
     let element = |at, hlc, is_removed| {
@@ -126,6 +128,8 @@ fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
         };
         Record::from_row(&Row { key, cell, version, expiry: None, body })
     };
+    // Element 2 was added and then removed. This node has missed both writes, node 3 has missed only the
+    // removal, and node 2 is up to date.
     let missed_both = element(1, 1, false);
     let missed_removal = missed_both.merge(&element(2, 2, false));
     let current = missed_removal.merge(&element(2, 3, true));
@@ -133,7 +137,8 @@ fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
     let mut harness = Harness::new();
     harness.shell.record = Some(missed_both);
     let tag = harness.read(ALL);
-    // The four rounds are digests, records, second reads and repairs.
+    // The read takes four round trips: it requests digests, fetches the records, reads again from the
+    // replicas that lacked rows, and sends repairs.
     for _ in 0..4 {
         for (node, record) in [(2, &current), (3, &missed_removal)] {
             if !harness.requests(node).is_empty() {
@@ -301,7 +306,8 @@ fn an_unresponsive_replica_does_not_increase_the_hedge_delay() {
         harness.serve(unresponsive, &value(1, b"v"));
         assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
     }
-    // From here on, every read is hedged to the other replica, and the delay does not grow.
+    // From here on, the replica `unresponsive` no longer replies. Every read is hedged to the other replica
+    // within 3 ms, which shows that the hedge delay does not grow.
     for _ in 0..1_000 {
         let tag = harness.read(QUORUM);
         harness.advance_ms(3);
@@ -375,8 +381,8 @@ fn non_replica_coordinators_spread_their_reads_over_all_replicas() {
     assert!(read_from.len() == 3 && read_from.values().all(|reads| *reads >= 6), "{read_from:?}");
 }
 
-/// Reads at QUORUM while the local record changes from `before` to `after`, and the other replica has
-/// `lagging`.
+/// Runs a read at QUORUM, during which the local record changes from `before` to `after`. The other replica
+/// in the quorum holds the record `lagging` throughout.
 fn read_during_writes(before: Record, after: Record, lagging: &Record) -> Outcome {
     let mut harness = Harness::new();
     harness.shell.record = Some(before);
@@ -410,7 +416,8 @@ fn a_read_does_not_return_an_element_without_those_written_before_it() {
             all.merge(&Record::from_row(&row))
         })
     };
-    // Field 5 is left out, because field 4 is missing.
+    // The fields were written in ascending order. Field 5 arrived during the read and is left out of the
+    // result, which would otherwise have a gap at field 4.
     let outcome = read_during_writes(fields(&[1]), fields(&[1, 2, 3, 5]), &fields(&[1, 3]));
     assert_eq!(outcome, Outcome::Record(fields(&[1, 2, 3])));
 }
@@ -422,7 +429,7 @@ fn large_records_are_fetched_when_no_digest_changes_whichever_replica_replies_fi
     harness.read(QUORUM);
     for node in [2, 3, 2] {
         harness.advance_ms(11);
-        // Earlier rounds that the node has not answered, and the current one.
+        // The node answers the current request, and all earlier ones that it has not answered yet.
         for _ in 0..harness.requests(node).len() {
             harness.serve(node, &value(2, &[2; 99_999]));
         }

@@ -1,4 +1,6 @@
-//! Receipts: every kind of write reports how many replicas have acknowledged it, even after it has ended.
+//! Tests of write receipts, on which `WAIT` is built. Every kind of write returns a receipt, which states how
+//! many replicas have acknowledged the write. The receipt can be refreshed to include acknowledgments that
+//! arrive after the client has received its reply.
 
 use gyre_storage::{Hlc, Record};
 
@@ -19,7 +21,7 @@ impl Harness {
         self.shell.receipts.get(&tag).copied()
     }
 
-    /// The current acknowledgment count of the write `tag`, and whether it is final.
+    /// The current acknowledgment count of the write `tag`, and whether that count is final.
     #[track_caller]
     pub(super) fn ack_state(&self, tag: Tag) -> (u8, bool) {
         let receipt = self.core.refresh_receipt(self.receipt(tag).expect("a write has a receipt"));
@@ -111,6 +113,9 @@ fn a_primary_sends_the_receipt_with_its_reply() {
     harness.acknowledge_row(3);
     assert_eq!(harness.core.refresh_receipt(receipt), Receipt::finalized(3));
 
+    // A pending receipt refers to the *ledger*, the table in which the issuing process counts
+    // acknowledgments. A receipt that was issued before a restart refers to another ledger, so its count can
+    // no longer rise.
     let range = receipt.pending.unwrap();
     let ledger = LedgerId { process: range.ledger.process + 1, ..range.ledger };
     let before_restart = Receipt { pending: Some(LedgerRange { ledger, ..range }), ..receipt };
@@ -134,7 +139,7 @@ fn a_transaction_counts_the_replicas_that_have_applied_it() {
     harness.reply_as_participant(2);
     assert_eq!(harness.ack_state(tag), (2, false));
     harness.reply_prepared(3);
-    assert_eq!(harness.ack_state(tag), (2, false), "an intent is not a row");
+    assert_eq!(harness.ack_state(tag), (2, false), "a replica that has only prepared does not count");
     harness.reply_as_participant(3);
     assert_eq!(harness.ack_state(tag), (3, true));
 }

@@ -21,7 +21,8 @@ use crate::transaction::{Intent, TransactionId};
 const FIRST_BALLOT: Ballot = Ballot { round: 1, node: 1 };
 const COORDINATOR_VOTE: Vote = Vote { ballot: Ballot::ZERO, decision: Decision::Commit };
 
-/// This node has prepared transaction 5 of node 2, which writes the harness's key.
+/// Returns a harness in which this node has prepared a transaction that writes the harness's key. Node 2
+/// coordinates that transaction, and its ID is `id(5)`.
 fn prepared_harness() -> Harness {
     let mut harness = Harness::new();
     harness.prepare_keys(5, &[&harness.key.clone()]);
@@ -39,8 +40,8 @@ impl Harness {
         harness
     }
 
-    /// Runs a recovery in which this node and node 3 reach `decision`. Node 3 reports the earlier vote
-    /// `accepted`.
+    /// Runs a recovery in which this node and node 3 reach `decision`. `accepted` is the earlier vote, if
+    /// any, that node 3 reports in Paxos phase 1.
     #[track_caller]
     fn decide_with_node_3(&mut self, accepted: Option<Vote>, decision: Decision) {
         self.commit_batch(true);
@@ -63,7 +64,7 @@ impl Harness {
         self.shell.record != Some(Record::ABSENT)
     }
 
-    /// Node 3 reads the harness's key at `level`. Returns the replies sent so far.
+    /// Node 3 reads the harness's key at `level`. Returns the replies that this node has sent immediately.
     fn read_for_peer(&mut self, level: impl Into<Level>) -> Vec<Message<'_>> {
         self.shell.responses.clear();
         let name = self.key.clone();
@@ -104,8 +105,9 @@ fn when_the_coordinator_dies_the_votes_of_a_majority_decide_within_a_tick() {
     }
 }
 
-/// A node serves clients before it joins the ring. If it is unreachable, it cannot be distinguished from a
-/// node that has left.
+/// A new node serves clients before it joins the ring, so a coordinator may be outside the ring. While such a
+/// coordinator is unreachable, the other nodes cannot tell whether it is still running or has left the
+/// cluster.
 #[test]
 fn the_record_of_an_abort_is_kept_while_a_coordinator_outside_the_ring_may_still_propose() {
     let (mut harness, mut members) = (Harness::new(), members());
@@ -194,6 +196,7 @@ fn a_partially_written_intent_is_deleted_after_a_restart() {
     let mut parts = harness.two_writes(&Record::ABSENT);
     parts[0].rows = super::value(super::REQUESTED_AT.0, &vec![7; 3 << 20]);
     harness.receive_prepare(5, parts);
+    // A large intent is written in several chunks. The last chunk never reaches the disk.
     harness.shell.log_batch.pop();
     harness.commit_batch(true);
     let mut harness = harness.restarted();
@@ -325,7 +328,8 @@ fn a_log_deletion_that_a_full_disk_rejects_is_retried() {
 #[test]
 fn an_entry_with_a_partial_intent_persists_no_vote() {
     let mut harness = prepared_harness();
-    // Only the second chunk is left.
+    // An intent is logged in numbered chunks. Renumber the only chunk from 1 to 2, so that the first chunk
+    // appears to be missing.
     let (mut key, chunk) = harness.shell.log.pop_first().unwrap();
     *key.last_mut().unwrap() = 2;
     harness.shell.log.insert(key, chunk);

@@ -1,4 +1,6 @@
-//! A compare-and-set that one acceptor has rejected, and the other may have stored.
+//! Tests of a compare-and-set (CAS) whose outcome is unknown: one of the two other replicas has rejected it,
+//! and the second has not replied but may have stored the row. The primary resolves such a CAS by reading the
+//! key and proposing the same row again.
 
 use gyre_storage::{KeyRef, Record, Version};
 
@@ -18,11 +20,13 @@ fn pending_cas(harness: &Harness) -> (CasMode, Version) {
     }
 }
 
+/// Lets node 2 reject the pending CAS with a conflict.
 fn reject(harness: &mut Harness) {
     harness.reply(2, |_, request| Message::Conflict { request });
 }
 
-/// Starts a `SET NX` that node 2 rejects and node 3 never answers. Returns its tag and its row's version.
+/// Starts a `SET NX` that node 2 rejects and node 3 never answers. Returns the tag of the operation and the
+/// version of the proposed row.
 fn start_in_doubt_cas(harness: &mut Harness) -> (Tag, Version) {
     let tag = harness.rmw(&SET_NX, (QUORUM, QUORUM));
     let (_, version) = pending_cas(harness);
@@ -31,7 +35,7 @@ fn start_in_doubt_cas(harness: &mut Harness) -> (Tag, Version) {
     (tag, version)
 }
 
-/// The result of validating a write of the key on this node.
+/// The reason, if any, why this node would currently refuse another write of the key.
 fn write_conflict(harness: &Harness) -> Option<Reason> {
     let key_hash = KeyRef::new(0, harness.key.as_bytes()).hash64();
     harness.core.env.config.transactions.conflict(key_hash, true, QuorumMode::Strict, harness.now.mono)
@@ -41,7 +45,7 @@ fn write_conflict(harness: &Harness) -> Option<Reason> {
 fn the_same_row_is_proposed_again_before_any_other_write() {
     let mut harness = Harness::new();
     let (tag, version) = start_in_doubt_cas(&mut harness);
-    assert!(harness.shell.locks.is_empty(), "a transaction may be waiting for the lock");
+    assert!(harness.shell.locks.is_empty(), "keeping the lock could deadlock with a transaction");
     assert_eq!(write_conflict(&harness), Some(Reason::Busy));
     harness.serve(2, &Record::ABSENT);
     assert_eq!(pending_cas(&harness), (CasMode::Resolve, version));

@@ -1,4 +1,4 @@
-//! Read-modify-writes: forwarding, locking, reading and compare-and-set.
+//! Tests of read-modify-writes (RMWs): forwarding, locking, reading and compare-and-set.
 
 use super::{Harness, PEER_REQUEST_ID, QUORUM, timeout, unavailable, value};
 use crate::level::QuorumMode;
@@ -125,7 +125,7 @@ fn an_rmw_on_a_large_uncached_collection_reads_only_the_elements_that_it_names()
         harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(Record::from_row(&row)));
         let requests = harness.requests(2);
         let [(_, Message::Cas { row, .. })] = &requests[..] else { panic!("{requests:?}") };
-        assert_eq!(row.key.projection, projection, "the other replica compares the same projection");
+        assert_eq!(row.key.projection, projection, "the other replica must compare the same elements");
     }
 }
 
@@ -157,7 +157,8 @@ fn a_large_string_is_loaded_only_to_repair_a_replica_that_lacks_it() {
         ));
         harness.serve(peer, &value(3, b"old"));
     }
-    // The peers lack the string.
+    // The peers have an older value, so the CAS has failed. The quorum read that follows repairs one of them
+    // with the large string.
     let peer = if harness.requests(2).is_empty() { 3 } else { 2 };
     harness.serve(peer, &value(3, b"old"));
     harness.serve(peer, &value(3, b"old"));

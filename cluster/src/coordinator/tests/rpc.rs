@@ -1,4 +1,5 @@
-//! RPCs to the shells of other nodes.
+//! Tests of RPCs: requests whose payload is opaque to the coordinator, and is handled by the I/O shell of the
+//! receiving node. Pub/sub uses them, so they are sent as `Message::PubSub`.
 
 use super::{Harness, Tag};
 use crate::message::{Message, Reason};

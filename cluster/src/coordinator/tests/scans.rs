@@ -1,4 +1,5 @@
-//! Scans, whose pages of ring positions are merged across replicas, and flushes.
+//! Tests of key scans and of flushes (`FLUSHDB`, `FLUSHALL`). A scan lists keys in the order of their ring
+//! positions, one page at a time, and merges the pages that the replicas return.
 
 use super::{Harness, ONE, QUORUM, timeout, unavailable};
 use crate::coordinator::PREFIX_END;
@@ -20,10 +21,13 @@ fn page(keys: &[LiveKey], next: Option<u64>) -> KeysPage {
     KeysPage { keys, next }
 }
 
+/// The ring position of `key`, which is the prefix of its row keys.
 fn prefix(key: &LiveKey) -> u64 {
     u64::from(KeyRef::new(0, &key.name).prefix())
 }
 
+/// The outcome of a scan. `unresolved` names the keys on which the replicas disagree, and `next` is the
+/// cursor at which the scan continues.
 fn scanned(keys: &[LiveKey], unresolved: &[&str], next: Option<u64>) -> Outcome {
     let mut unresolved: Vec<Vec<u8>> = unresolved.iter().map(|name| name.as_bytes().to_vec()).collect();
     unresolved.sort_by_key(|name| KeyRef::new(0, name).prefix());
@@ -168,8 +172,8 @@ fn a_flush_version_exceeds_every_clock_and_is_stored_on_enough_members() {
     let (ticket, databases, flush_version) = harness.shell.flushes[0];
     assert_eq!(databases, FLUSHED_DATABASES);
     assert!(flush_version.hlc > ahead);
-    // With five members and three replicas per key, four must store the flush version to cover two replicas
-    // of every key.
+    // With five members and three replicas per key, four members must store the flush version, so that at
+    // least two replicas of every key have it.
     harness.core.on_applied(&mut harness.shell, harness.now, ticket, Ok(()));
     for node in [2, 3] {
         harness.reply(node, |_, request| Message::Flushed { request });
@@ -221,7 +225,8 @@ fn an_unresponsive_member_does_not_block_a_flush() {
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
 }
 
-/// With three replicas per key on five nodes, two nodes may hold a version that no other clock has observed.
+/// Only three of five nodes report their clocks. The other two may form the quorum of a write whose version
+/// is later than all three clocks, and the flush would not delete that write.
 #[test]
 fn a_flush_that_cannot_read_enough_clocks_deletes_nothing() {
     let mut harness = Harness::with_nodes(5, |_| true);

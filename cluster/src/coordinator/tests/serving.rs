@@ -1,4 +1,5 @@
-//! A node's replies as a replica in another coordinator's operation.
+//! Tests of how a node serves the requests that it receives as a replica from the coordinators on other
+//! nodes.
 
 use super::{Harness, LINK, WALL_CLOCK, value};
 use crate::coordinator::scan::PREFIX_END;
@@ -126,7 +127,7 @@ fn replies_to_unknown_requests_are_ignored() {
     assert!(harness.responses().is_empty() && harness.shell.finished.is_empty());
 }
 
-/// Peer 2 proposes a row computed from `record`.
+/// Node 2 sends this node a compare-and-set (CAS) for a row that node 2 has computed from `record`.
 fn receive_cas(harness: &mut Harness, record: &Record, mode: CasMode) {
     let name = harness.key.clone();
     let row = Row { key: KeyRef::new(0, name.as_bytes()), ..row(WALL_CLOCK.0 << 16) };
@@ -154,14 +155,15 @@ fn a_replica_accepts_a_cas_only_if_its_record_has_the_expected_digest() {
     receive_cas(&mut harness, &value(2, b"other"), CasMode::Store);
     assert_eq!((harness.responses(), harness.shell.row_batch.len()), (vec![CONFLICT], 0));
     receive_cas(&mut harness, &value(1, b"old"), CasMode::Store);
-    assert_eq!((harness.responses().len(), harness.shell.locks.len()), (1, 1), "it is not stored yet");
+    assert_eq!((harness.responses().len(), harness.shell.locks.len()), (1, 1), "no reply before commit");
     harness.commit_batch(true);
     assert_eq!(harness.responses(), [CONFLICT, APPLIED]);
-    // A duplicate message.
+    // A duplicate of the accepted CAS is acknowledged again.
     receive_cas(&mut harness, &value(1, b"old"), CasMode::Store);
     assert_eq!(harness.responses(), [CONFLICT, APPLIED, APPLIED]);
     assert!(harness.shell.locks.is_empty());
-    // A newer read-modify-write is in doubt, and its row may still appear.
+    // A CAS is rejected while the outcome of a newer read-modify-write is unknown, because the row of that
+    // read-modify-write may still arrive.
     harness.shell.newest_in_doubt = Hlc(u64::MAX);
     let (current, name) = (harness.shell.record.clone().unwrap(), harness.key.clone().into_bytes());
     let other = Row { key: KeyRef::new(0, &name), ..row((WALL_CLOCK.0 << 16) + 1) };
@@ -212,11 +214,12 @@ fn competing_primaries_do_not_deadlock() {
         let mut harness = Harness::with_nodes(3, |replicas| {
             (replicas[0] == NodeId(1)) == is_first && replicas[2] == NodeId(3)
         });
-        // This node acts as primary itself, because the other nodes are presumed dead.
+        // This node executes a forwarded increment as primary, and so holds the key's lock. Node 2 acts as
+        // primary too, and sends a CAS for the same key.
         harness.forward_from(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
         receive_cas(&mut harness, &Record::ABSENT, CasMode::Store);
         let conflicts = harness.responses().iter().filter(|response| **response == CONFLICT).count();
-        assert_eq!(conflicts, 1 - waiting, "only the primary that is earlier in the preference list waits");
+        assert_eq!(conflicts, 1 - waiting, "the CAS waits only if node 2 precedes this node as a replica");
     }
 }
 

@@ -1,4 +1,5 @@
-//! VC.SET and VC.DEL on their primary: the records that it reads and merges, and the rows that it writes.
+//! Tests of how a key's primary executes `VC.SET`: which records it reads and merges, and which rows it
+//! writes.
 
 use super::{Harness, QUORUM, WALL_CLOCK, unavailable, value, version};
 use crate::coordinator::Tag;
@@ -10,7 +11,7 @@ use crate::rmw::{Rmw, RmwError, RmwReply, SIBLINGS_WARN_THRESHOLD, SiblingAlert}
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet};
 use gyre_storage::{Body, Cell, KeyRef, Record, Row, ValueView, Version};
 
-/// The actor of the test node's own cells.
+/// The actor as which the node under test writes its sibling cells.
 const ACTOR: u64 = 11;
 
 fn put(harness: &mut Harness, context: &CausalContext, value: &[u8]) -> Tag {
@@ -19,7 +20,8 @@ fn put(harness: &mut Harness, context: &CausalContext, value: &[u8]) -> Tag {
     harness.rmw(&Rmw::SetSibling { context: &bytes, value, expiry: None }, (QUORUM, QUORUM))
 }
 
-/// A write with an empty context to a key whose replicas agree.
+/// Writes a sibling with an empty causal context while all replicas hold the same record, and lets all of
+/// them acknowledge the write.
 fn put_everywhere(harness: &mut Harness) -> Tag {
     let tag = put(harness, &empty_context(), b"value");
     let stored = harness.shell.record.clone().unwrap();
@@ -35,7 +37,7 @@ fn empty_context() -> CausalContext {
     CausalContext::default()
 }
 
-/// The sibling cell of another actor.
+/// A record with one sibling, `value`, in the cell of `actor`.
 fn siblings(actor: u64, hlc: u64, base: Version, value: &'static [u8]) -> Record {
     let mut set = SiblingSet::default();
     set.put(Sibling::new(Dot { event: hlc, actor }, None, value));
@@ -95,8 +97,8 @@ fn consecutive_writes_build_on_the_cell_of_this_node() {
 #[test]
 fn a_fallback_builds_on_its_own_cell_even_if_other_nodes_serve_its_read() {
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&super::NodeId(1)));
-    // A peer believes that all replicas are down, and forwards to this node. This node sees them alive and
-    // reads from them, but they lack its own cell.
+    // A peer believes that all replicas are down, and forwards to this node. This node considers the replicas
+    // alive and reads from them, but they lack the sibling cell that this node has written earlier.
     let own = siblings(ACTOR, 7, Version::ZERO, b"before");
     harness.shell.record = Some(own);
     let mut bytes = Vec::new();

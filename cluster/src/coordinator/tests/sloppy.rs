@@ -13,8 +13,8 @@ use crate::node::NodeId;
 use crate::outcome::Outcome;
 use crate::rmw::{Rmw, RmwReply};
 
-/// Six nodes, with node 1 as the key's first replica. Also returns the replicas followed by the fallbacks, in
-/// ring order.
+/// Returns a harness with six nodes, in which node 1 is the key's first replica. Also returns the replicas
+/// followed by the fallbacks, in ring order.
 fn harness() -> (Harness, Vec<NodeId>) {
     harness_with(|replicas| replicas[0] == NodeId(1))
 }
@@ -27,13 +27,15 @@ fn harness_with(is_suitable: impl Fn(&[NodeId]) -> bool) -> (Harness, Vec<NodeId
 }
 
 impl Harness {
-    /// The hint targets of the oldest unanswered row sent to `node`.
+    /// The replicas for which `node` is asked to store hints, in the oldest unanswered `Apply` message to
+    /// `node`.
     fn hints_sent(&self, node: NodeId) -> Vec<NodeId> {
         let requests = self.requests(node.0);
         let Some((_, Message::Apply { hints, .. })) = requests.first() else { panic!("no row to {node:?}") };
         hints.iter().collect()
     }
 
+    /// Whether `node` has no unanswered request from this node.
     fn is_idle(&self, node: NodeId) -> bool {
         self.requests(node.0).is_empty()
     }
@@ -48,6 +50,7 @@ impl Harness {
         .collect()
     }
 
+    /// The replicas for which this node has stored hints.
     fn local_hints(&self) -> Vec<NodeId> {
         self.shell.hints.iter().map(|(target, _)| *target).collect()
     }
@@ -206,7 +209,7 @@ fn a_hint_is_stored_immediately_for_a_replica_that_rejects_or_disconnects() {
     harness.commit_batch(true);
     harness.reject(2);
     harness.disconnect(3);
-    assert_eq!(harness.local_hints(), [NodeId(2), NodeId(3)], "the write has failed, but one replica has it");
+    assert_eq!(harness.local_hints(), [NodeId(2), NodeId(3)], "the write failed, but this node has the row");
 }
 
 #[test]
@@ -286,7 +289,7 @@ fn a_read_uses_fallbacks_only_when_too_few_replicas_are_alive() {
     assert_eq!(
         harness.hints_requested(),
         [(ring_order[3], ring_order[1])],
-        "the repair of a fallback comes with a hint for the owner"
+        "a fallback that is repaired also stores a hint for the replica that it replaces"
     );
     harness.serve(ring_order[3].0, &value(1, b"v"));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
@@ -346,14 +349,15 @@ fn a_node_that_has_just_started_or_resumed_does_not_replace_a_majority_with_fall
     }
 }
 
-/// A peer that sees all replicas as down forwards to this node, which is not a replica and sees them all as
-/// alive.
+/// A peer that considers all replicas down forwards a read-modify-write (RMW) to this node. This node is not
+/// a replica of the key, and considers all replicas alive.
 #[test]
 fn a_non_replica_that_receives_an_rmw_acts_as_a_fallback_and_stores_a_hint() {
     let (mut harness, ring_order) = harness_with(|replicas| !replicas.contains(&NodeId(1)));
     harness.forward_from(2, ADD, (QUORUM, QUORUM));
     let theirs = counter(99, 3, Version::ZERO, 40);
-    // A fallback's record counts only together with those of all live replicas.
+    // This node takes the place of the third replica. As a fallback it may lack rows, so its own record
+    // counts toward the read quorum only once both other replicas have replied.
     for replica in [0, 1] {
         harness.serve(ring_order[replica].0, &theirs);
     }
@@ -423,6 +427,7 @@ fn hints_from_peers_are_stored_unless_they_target_this_node() {
     }
 }
 
+/// Starts the hinted handoff of the harness's key to the node `target`.
 fn replay(harness: &mut Harness, target: u64) -> Tag {
     let (tag, name) = (harness.tag(), harness.key.clone());
     let key = KeyRef::new(0, name.as_bytes());
@@ -501,8 +506,9 @@ fn a_handoff_fails_when_the_target_is_down_rejects_it_or_does_not_reply() {
     assert_eq!(harness.outcome(tag), unavailable(1, 0));
 }
 
-/// Fallbacks delete their rows after hinted handoff, so reads during a second outage miss what was written
-/// during the first.
+/// A node labels the list elements and increments that it writes with a *writer ID*, and assumes that it can
+/// read everything that it has written under that ID. Fallbacks delete their rows after hinted handoff, so
+/// reads during a second outage miss what was written during the first. Each outage therefore needs a new ID.
 #[test]
 fn each_outage_of_a_majority_of_replicas_gets_a_new_writer_id() {
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));

@@ -30,15 +30,15 @@ fn a_node_with_a_full_disk_receives_no_values_and_a_fallback_stores_its_hint() {
     harness.commit_batch(true);
     harness.serve(other.0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
-    // The node with the full disk has missed that write, so reads use other replicas. It still receives
-    // deletions, which free space.
+    // The node with the full disk has missed that write, so reads use other replicas. That node still
+    // receives deletions, which free space.
     harness.read(QUORUM);
     assert!(harness.requests(owner.0).is_empty() && harness.requests(other.0).len() == 1);
     let (tag, name) = (harness.tag(), harness.key.clone());
     let key = KeyRef::new(0, name.as_bytes());
     harness.core.write(&mut harness.shell, harness.now, tag, key, None, None, QUORUM);
     harness.serve(owner.0, &Record::ABSENT);
-    assert!(harness.is_pending(tag), "the acknowledgment of a full node does not count");
+    assert!(harness.is_pending(tag), "the acknowledgment of a node with a full disk does not count");
     harness.core.set_disk_full(owner, false);
     harness.set(b"w", QUORUM);
     assert_eq!(harness.requests(owner.0).len(), 1);
@@ -61,7 +61,8 @@ fn with_too_many_full_disks_writes_fail_but_reads_and_deletions_succeed() {
         assert!(harness.shell.sent.is_empty());
         let append = harness.rmw(&Rmw::Append { value: b"v", bytes_max: 100 }, LEVELS);
         if is_local {
-            // The primary, which has free space, returns the same error.
+            // This node's disk is full, so the command is forwarded to node 3, the only replica with free
+            // space. Node 3 cannot reach a quorum either, and returns the same error.
             let reason = Reason::DiskFull { needed: 2, with_space: 1 };
             harness.reply(3, |_, request| Message::Failed { request, reason });
         }

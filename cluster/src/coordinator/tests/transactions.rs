@@ -1,4 +1,5 @@
-//! Transactions without failures: prepare, decide and apply, or retry.
+//! Tests of how transactions are prepared, decided and applied, and of when they must be retried. The tests
+//! in which a node fails during the commit are in `recovery.rs`.
 
 use gyre_storage::{Hlc, KeyRef, Record, Version};
 
@@ -16,7 +17,8 @@ use crate::transaction::{Intent, Part, TransactionId, TransactionMembers};
 
 pub(super) const COMMITTED: PaxosReply = PaxosReply::Decided(Decision::Commit);
 
-/// A part that has read `record`, and writes a row if `writes` is set.
+/// The part of a transaction that concerns `key`. The transaction has read `record` from that key, and writes
+/// a new value to it if `writes` is set.
 pub(super) fn part(key: &str, record: &Record, writes: bool) -> Part {
     let rows = if writes {
         Record::from_register(version(REQUESTED_AT.0), None, Some(b"new"))
@@ -31,6 +33,7 @@ pub(super) fn id(started_at: u64) -> TransactionId {
     TransactionId(Version { hlc: Hlc(started_at), node: 2 })
 }
 
+/// The nodes of a transaction in which nodes 1 to 3 all take part and vote on the outcome.
 pub(super) fn members() -> TransactionMembers {
     let nodes: Vec<NodeId> = (1..=3).map(NodeId).collect();
     TransactionMembers { acceptors: nodes.clone(), nodes, slot: 0, epoch: 0 }
@@ -43,7 +46,8 @@ impl Harness {
         tag
     }
 
-    /// Parts that write the harness's key and one other key.
+    /// The parts of a transaction that writes the harness's key and one other key, and has read `record` from
+    /// both.
     pub(super) fn two_writes(&self, record: &Record) -> Vec<Part> {
         vec![part(&self.key, record, true), part("other", record, true)]
     }
@@ -55,7 +59,8 @@ impl Harness {
         });
     }
 
-    /// Asserts that `node` was sent `expected`, and delivers its `reply`.
+    /// Asserts that the oldest unanswered request to `node` is `expected`, and lets `node` answer with
+    /// `reply`.
     #[track_caller]
     pub(super) fn reply_to_paxos(&mut self, node: u64, expected: PaxosRequest, reply: PaxosReply) {
         let requests = self.requests(node);
@@ -85,7 +90,7 @@ impl Harness {
         self.commit_batch(true);
     }
 
-    /// `node` sends `step` for transaction [`id`]`(started_at)`.
+    /// `node` sends this node the Paxos request `step` for transaction [`id`]`(started_at)`.
     pub(super) fn receive_paxos(&mut self, node: u64, started_at: u64, step: PaxosRequest) {
         let members = step.creates_record().then(members);
         self.receive_from(
@@ -102,13 +107,14 @@ impl Harness {
         }
     }
 
-    /// Grants released locks to their waiters.
+    /// Notifies the waiting operations of the locks that they have been granted.
     pub(super) fn deliver_granted_locks(&mut self) {
         while let Some((op, hash)) = self.shell.granted_locks.pop() {
             self.core.on_locked(&mut self.shell, self.now, op, hash);
         }
     }
 
+    /// Asserts that the transaction `tag` has been told to run again, and returns the ID for that retry.
     #[track_caller]
     pub(super) fn expect_stale(&self, tag: Tag) -> RequestId {
         match self.outcome(tag) {
@@ -162,6 +168,7 @@ fn large_values_are_applied_only_after_the_intent_and_the_decision_are_on_disk()
     let mut parts = harness.two_writes(&Record::ABSENT);
     parts[0].rows = value(REQUESTED_AT.0, &vec![7; 3 << 20]);
     let tag = harness.commit_transaction(parts, None);
+    // The first batch logs the intent in four chunks, and the second batch logs the decision.
     for entries in [4, 1] {
         assert_eq!((harness.shell.log_batch.len(), harness.shell.row_batch.len()), (entries, 0));
         harness.commit_batch(true);
@@ -237,7 +244,7 @@ fn a_coordinator_with_a_full_disk_commits_with_the_other_replicas() {
     harness.core.set_store_health(StoreHealth::Full);
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     [2, 3].into_iter().for_each(|node| harness.reply_prepared(node));
-    assert!(harness.shell.log_batch.is_empty(), "it does not vote");
+    assert!(harness.shell.log_batch.is_empty(), "the coordinator does not vote");
     for node in [2, 3] {
         harness.reply_to_paxos(
             node,
@@ -260,7 +267,7 @@ fn a_replica_counts_once_it_has_acknowledged_each_key() {
     let request = harness.requests(2)[0].1.request_id().unwrap();
     harness.reply(2, |_, request| Message::Applied { request });
     harness.receive_from(2, Message::Applied { request });
-    assert!(harness.is_pending(tag), "a duplicate acknowledges no other key");
+    assert!(harness.is_pending(tag), "a duplicate acknowledgment does not count for the second key");
     harness.reply(2, |_, request| Message::Applied { request });
     assert_eq!(harness.outcome(tag), Outcome::Committed);
 }
@@ -306,7 +313,7 @@ fn keys_of_different_replicas_need_a_majority_of_each() {
     assert!(harness.shell.log_batch.is_empty(), "one of three is not a majority");
     harness.reply_prepared(remote_key_replicas[1]);
     harness.commit_batch(true);
-    assert!(harness.requests(remote_key_replicas[0]).is_empty(), "it is not decided yet");
+    assert!(harness.requests(remote_key_replicas[0]).is_empty(), "the outcome is not decided yet");
     harness.reply_to_paxos(local_key_replica, PaxosRequest::Commit { is_decisive: true }, COMMITTED);
     harness.commit_batch(true);
     for node in remote_key_replicas {

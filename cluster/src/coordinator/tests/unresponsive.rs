@@ -1,5 +1,5 @@
-//! Unresponsive peers: when they are skipped, how long operations wait for them, and the effect of a local
-//! pause.
+//! Unresponsive peers: when they are skipped, how long operations wait for them, and what happens if this
+//! node's own process is paused.
 
 use std::time::Duration;
 
@@ -44,10 +44,11 @@ impl Harness {
     }
 }
 
-/// The stall timeout of the harness, and the shorter timeout that applies while other peers respond.
+/// How long a link may be stalled before operations in flight stop waiting for the peer.
 const STALL_TIMEOUT: Duration = Duration::from_millis(800);
+/// How long a link may be stalled before new operations skip the peer, provided that other peers respond.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(300);
-/// The maximum delay of a link check.
+/// The longest time that passes until the coordinator next checks its links for stalls.
 const CHECK_DELAY_MAX: Duration = Duration::from_millis(60);
 
 #[test]
@@ -62,7 +63,7 @@ fn a_peer_with_a_stalled_link_is_skipped_until_it_responds() {
     assert!(!harness.is_live(frozen));
     let before = harness.requests(frozen).len();
     harness.set(b"w", QUORUM);
-    assert_eq!(harness.requests(frozen).len(), before, "a fallback replaces it");
+    assert_eq!(harness.requests(frozen).len(), before, "a fallback replaces the frozen peer");
     assert_eq!(harness.core.statistics().fallback_writes, 1);
     harness.thaw(frozen);
     assert!(harness.is_live(frozen));
@@ -90,7 +91,7 @@ fn if_no_peer_responds_the_full_stall_timeout_applies() {
     harness.set(b"v", QUORUM);
     harness.freeze([2, 3]);
     harness.run_for(STALL_TIMEOUT - CHECK_DELAY_MAX);
-    assert!(harness.is_live(2) && harness.is_live(3), "all peers may be waiting for the same disk");
+    assert!(harness.is_live(2) && harness.is_live(3), "a shared disk may be delaying all peers");
     harness.run_for(2 * CHECK_DELAY_MAX);
     assert!(!harness.is_live(2) && !harness.is_live(3));
     let tag = harness.set(b"w", QUORUM);
@@ -151,7 +152,8 @@ fn a_worker_does_not_count_its_own_pause_as_a_stall() {
     harness.set(b"v", QUORUM);
     harness.freeze([2]);
     harness.advance_ms(10 * TICK_MS);
-    // The worker is paused, so it has not read the peer's replies.
+    // The worker does not tick for 1.5 s, as if it were paused. The peer may have replied during that time,
+    // so the pause must not count as a stall.
     harness.advance_ms(1_500);
     assert!(harness.is_live(2));
     harness.run_for(UNRESPONSIVE_AFTER - CHECK_DELAY_MAX);
@@ -169,7 +171,7 @@ fn a_primary_that_was_paused_reads_again_before_it_replies() {
     harness.now.mono = harness.now.mono + Duration::from_secs(1);
     harness.serve(peer, &value(1, b"old"));
     assert!(harness.is_pending(tag), "another node may have acted as primary meanwhile");
-    // Another primary has indeed modified the key.
+    // The second read shows that another primary has deleted the key during the pause.
     let deleted = Record::from_register(version(2), None, None);
     harness.serve(peer, &deleted);
     harness.serve(peer, &deleted);

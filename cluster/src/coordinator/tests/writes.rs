@@ -163,7 +163,7 @@ fn a_superseded_write_is_resent_once_with_a_new_version() {
     let first = harness.shell.row_batch.len();
     harness.reply(2, |_, request| Message::Superseded { request, by_rmw: false });
     assert!(harness.is_pending(tag) && harness.shell.row_batch.len() > first);
-    // A reply to the first round no longer counts.
+    // Node 3 acknowledges the row with the original version, which no longer counts toward the quorum.
     harness.serve(3, &Record::ABSENT);
     assert!(harness.is_pending(tag));
     let version = |harness: &Harness| match harness.requests(3)[..] {
@@ -173,7 +173,8 @@ fn a_superseded_write_is_resent_once_with_a_new_version() {
     let (resent_version, has_same_value) = version(&harness);
     assert!(has_same_value);
     harness.commit_batch(true);
-    // Any row that is newer than the resent one was written concurrently.
+    // The row is not resent a second time. Any row that is newer than the resent one was written
+    // concurrently, and may therefore win.
     harness.reply(3, |_, request| Message::Superseded { request, by_rmw: false });
     assert_eq!(harness.outcome(tag), Outcome::Written(resent_version));
     assert_eq!(harness.core.statistics().superseded_writes, 1);

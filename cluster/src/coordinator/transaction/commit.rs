@@ -1,26 +1,33 @@
 //! The coordinator's side of Paxos Commit (Gray and Lamport, 2006), for a transaction that has run
 //! optimistically.
 //!
-//! 1. **Validate.** The coordinator locks all keys locally, and compares its own replicas with the
-//!    transaction's read set.
+//! A transaction consists of one [`Part`] per key, which holds the digest of the record that the transaction
+//! read and the rows that it writes. The *participants* are the nodes that are asked to prepare the
+//! transaction. The *acceptors* are the replicas of one of its keys, which vote on the outcome. The *read
+//! level* and the *write level* are the consistency levels that the client has chosen for reads and for
+//! writes.
+//!
+//! 1. **Validate.** The coordinator locks all keys locally, and checks that the keys of which it is a replica
+//!    have not changed since the transaction read them.
 //! 2. **Prepare.** The other replicas [lock and validate](super::prepare) the keys, and persist the rows as
 //!    an intent.
 //! 3. **Propose.** Once a majority of each key's replicas has prepared, the coordinator persists its own
-//!    intent and vote, and asks the other acceptors to vote for *commit*. With three replicas their vote
-//!    decides, and they apply the rows in the same write.
+//!    intent and vote, and asks the other acceptors to vote for *commit*. With three replicas, one more vote
+//!    completes the majority, so each of these acceptors applies the rows in the same batch in which it
+//!    persists its vote.
 //! 4. **[Apply](apply).** The coordinator sends the decision to the remaining participants, and the rows to
 //!    replicas that did not prepare.
 //!
-//! Until step 3 the coordinator may cancel the transaction. From then on only Paxos decides: if a vote fails,
-//! the node [recovers](super::recovery) the transaction as it would any other, and this operation waits for
-//! the result.
+//! Until step 3 the coordinator may cancel the transaction. From then on only Paxos decides: if the proposal
+//! does not get a majority, this node [recovers](super::recovery) the transaction like any other unfinished
+//! transaction, and the commit operation waits for the result of that recovery.
 //!
 //! If a key has changed, the attempt has no effect and the caller must run the transaction again
 //! ([`Outcome::Stale`]).
 //!
-//! A key whose quorum needs fallbacks is prepared without validation: that is atomic, but not isolated. At
-//! the write level ONE, steps 2 and 3 are skipped. A read-only transaction ends after step 2, and persists
-//! nothing.
+//! A key whose quorum needs fallbacks is prepared without validation. The transaction is then still atomic,
+//! but it is not isolated from concurrent writes of that key. At the write level ONE, steps 2 and 3 are
+//! skipped. A read-only transaction ends after step 2, and persists nothing.
 
 mod apply;
 mod decide;
@@ -50,20 +57,24 @@ use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Decision, Proposer};
 use crate::transaction::{Part, TransactionId, TransactionMembers};
 
-/// The rounds of requests, after [`VALIDATING`].
+/// The *round* of the prepare requests. A round is a number that is embedded in a request ID, so that a reply
+/// can be matched to the step that sent the request. Round 1 is [`VALIDATING`].
 const PREPARING: u8 = 2;
+/// The round of the requests to vote for *commit*.
 const VOTING: u8 = 3;
+/// The round of the requests that announce the decision.
 const DECIDING: u8 = 4;
-/// Rows sent to nodes without an intent use this round and all later ones, so that their replies can be
-/// distinguished.
+/// The first round of the requests that send rows to a node without an intent. Each further request to that
+/// node uses the next number, so that a duplicate reply is not mistaken for the reply to another request.
 const SENDING_ROWS: u8 = 5;
 
 impl Coordinator {
     /// Commits the `parts` of a transaction atomically, if no key has changed since the transaction read it.
     ///
-    /// Ends in [`Outcome::Committed`], or in [`Outcome::Stale`], without any effect, if a key has changed.
-    /// `has_fresh_reads` states that all keys were read at the read level. `retry_id` is the handle that the
-    /// previous attempt of the same transaction returned.
+    /// The outcome is [`Outcome::Committed`] or, if a key has changed, [`Outcome::Stale`], in which case
+    /// nothing was written. `has_fresh_reads` states that all keys were read at the read level, rather than
+    /// from a single replica. If this is a retry, `retry_id` is the ID from the [`Outcome::Stale`] of the
+    /// previous attempt.
     #[expect(
         clippy::too_many_arguments,
         reason = "the shell, time and tag precede the transaction's arguments"
@@ -113,26 +124,28 @@ enum Phase {
     /// This node's intent and vote are being persisted.
     Persisting,
     Proposing(Proposer),
-    /// The transaction was committed at this time.
+    /// The transaction has committed, and its rows are being applied. The value is the time of the decision.
     Applying(MonoMicros),
-    /// The attempt had no effect. The next attempt inherits its priority and any locks.
+    /// The attempt had no effect. The operation remains only so that the next attempt can take over its
+    /// priority and any locks that it still holds.
     Stale,
 }
 
-/// The replicas of one key, and which of them have prepared and written it. Subsets are masks of replica
-/// indexes.
+/// The replicas of one key, and which of them have prepared the transaction and stored the key's rows. The
+/// `u8` fields are bitmasks with one bit for each index in `replicas`.
 #[derive(Debug)]
 struct KeyProgress {
     replicas: Replicas,
     /// The replicas that are asked to prepare.
     participants: u8,
     prepared: Quorum,
-    /// The replicas that cannot vote because an earlier transaction is in doubt there.
+    /// The replicas that have refused to prepare, because they hold the intent of an earlier transaction that
+    /// is in doubt.
     in_doubt: u8,
     written: Quorum,
 }
 
-/// The coordinator's view of a participant, which may be its own node.
+/// The coordinator's view of a participant, which may be the coordinator's own node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Participant {
     Preparing,
@@ -147,36 +160,44 @@ enum Participant {
     Lost,
 }
 
-/// See the [module](self).
+/// One attempt to commit a transaction, as described in the [module documentation](self).
 #[derive(Debug)]
 pub(crate) struct CommitOp {
     id: TransactionId,
     parts: Vec<Part>,
-    /// One for each part.
+    /// One element for each element of `parts`, in the same order.
     key_progress: Vec<KeyProgress>,
     levels: Levels,
     has_fresh_reads: bool,
-    /// The wait-die priority: the time and node of the first commit attempt. The older transaction wins.
+    /// The priority of the transaction in lock conflicts (wait-die): the time and node of its first commit
+    /// attempt. An older transaction has a lower rank, which means a higher priority.
     rank: Version,
-    /// The key locks, until they pass to this node's entry in the transaction table.
+    /// The locks of the keys. When the transaction is added to this node's transaction table, they move into
+    /// its table entry.
     locks: KeyLocks,
     phase: Phase,
-    /// Whether this node has no vote because its store could not be read.
+    /// Whether this node could not read its store to validate a key, and therefore does not prepare the
+    /// transaction itself.
     is_abstaining: bool,
-    /// `None` if the rows are applied without persisting an intent.
+    /// The acceptors and all other nodes that take part in the commit. `None` if no intent is persisted,
+    /// because the transaction only reads or its write level is ONE.
     members: Option<TransactionMembers>,
     participants: BTreeMap<NodeId, Participant>,
-    /// The participants that had prepared when *commit* was proposed, even if they were lost by then. The
-    /// record is kept until all of them have applied the rows.
+    /// The participants that had prepared when *commit* was proposed, including any that had stopped replying
+    /// since they prepared. The Paxos record of the decision is kept until all of these participants have
+    /// applied the rows.
     prepared_at_proposal: Vec<NodeId>,
-    /// The decision, once this node has acknowledged one, possibly to a recovery on another node.
+    /// The decision, which is set as soon as this node has stored it. It may have been reached by a recovery
+    /// that runs on another node.
     learned_decision: Arc<OnceLock<Decision>>,
     /// The outstanding requests to store rows, for each node that did not prepare them.
     row_requests: BTreeMap<NodeId, RowRequests>,
-    /// A large transaction may run until this time, regardless of the request timeout.
+    /// The transaction does not time out before this time, even if the request timeout has passed. The more
+    /// bytes it writes, the later this time is.
     allowed_until: MonoMicros,
-    /// Whether the first timeout only extends the deadline, because the transaction is advancing in the lock
-    /// queues. `None` until the transaction is granted a lock that it has waited for, or times out.
+    /// Whether the deadline is extended once when it is reached. This becomes `Some(true)` if the transaction
+    /// is granted a lock that it has waited for, which shows that it is making progress. It becomes
+    /// `Some(false)` for good when the first deadline is reached, and is `None` before either event.
     may_extend_deadline: Option<bool>,
     is_finished: bool,
 }
@@ -245,8 +266,9 @@ impl CommitOp {
         Ok(())
     }
 
-    /// Acquires the missing locks by wait-die: while holding locks, waits only for younger transactions, and
-    /// otherwise releases its locks first.
+    /// Acquires the locks that the transaction does not hold yet, and prevents deadlock by wait-die. While it
+    /// holds locks, the transaction waits only for younger transactions. Before it waits for an older one, it
+    /// releases all of its locks.
     fn lock(&mut self, cx: &mut Context<'_>) -> Action {
         if self.locks.acquire(cx, self.rank, WaitPolicy::Any, WaitPolicy::LowerPriority)
             != LockResult::Acquired
@@ -256,6 +278,8 @@ impl CommitOp {
         self.validate_from(cx, 0)
     }
 
+    /// Validates the keys of which this node is a replica, starting with the part at index `first`. If none
+    /// has changed, starts the prepare phase.
     fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
         let local = cx.env.config.node;
         let parts = self.parts.iter().zip(&self.key_progress).enumerate().skip(first);
@@ -287,31 +311,36 @@ impl CommitOp {
         }
     }
 
-    /// Cancels the attempt, so that the transaction runs again with reads at the read level. Such reads wait
-    /// for intents, so all locks are released.
+    /// Cancels the attempt, so that the transaction runs again with reads at the read level. All locks are
+    /// released, because such reads wait for the intents of other transactions, and those transactions may
+    /// need the locks.
     fn retry_with_fresh_reads(&mut self, cx: &mut Context<'_>) -> Action {
         self.cancel(cx);
         self.retry(cx, true)
     }
 
+    /// Reports [`Outcome::Stale`], so that the caller runs the transaction again. `is_behind` states that
+    /// other replicas may have newer rows than this node, so that the next attempt must read at the read
+    /// level.
     fn retry(&mut self, cx: &mut Context<'_>, is_behind: bool) -> Action {
         cx.env.statistics.conflict_retries += 1;
         self.phase = Phase::Stale;
         Action::Background(Some(Outcome::Stale { retry_id: cx.op.request(0), is_behind }))
     }
 
-    /// Whether no node can have voted for *commit*, or ever will.
+    /// Whether the coordinator may still abort the transaction on its own. That is safe until it starts to
+    /// persist its own vote, because no node can have voted for *commit* before then.
     fn may_cancel(&self) -> bool {
         matches!(self.phase, Phase::Locking | Phase::Validating(_) | Phase::Preparing)
     }
 
-    /// The parts that write their key, each with the progress of its replicas.
+    /// The parts of the keys that the transaction writes, each with the `KeyProgress` of its key.
     fn written_parts(&self) -> impl Iterator<Item = (&Part, &KeyProgress)> {
         self.parts.iter().zip(&self.key_progress).filter(|(part, _)| part.writes())
     }
 
-    /// How many nodes have applied the rows of the least replicated key; `None` unless the transaction has
-    /// committed a write.
+    /// The number of nodes that have applied the rows of a key, for the written key with the lowest such
+    /// number; `None` unless the transaction has committed a write.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
         let lowest = self.written_parts().map(|(_, progress)| progress.written.acked()).min();
         lowest.filter(|_| matches!(self.phase, Phase::Applying(_)))
@@ -325,7 +354,7 @@ impl CommitOp {
         )
     }
 
-    /// Advances as far as the replies allow.
+    /// Takes the next steps of the commit that the replies received so far allow.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         match self.phase {
             Phase::Preparing => self.advance_preparing(cx),
@@ -335,12 +364,16 @@ impl CommitOp {
         }
     }
 
-    /// After the reply, a committed transaction continues in the background until the other replicas have the
-    /// rows.
+    /// Adjusts an `action` that reports the outcome, and returns any other action unchanged. A committed
+    /// transaction is not removed when its outcome is reported, but continues in the background until the
+    /// other replicas have the rows.
     fn finalize(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(outcome) = action else { return action };
         assert!(!self.is_finished, "a transaction reports its outcome only once");
         self.is_finished = true;
+        // After a timeout, list elements that the transaction pushed may be stored on other replicas but not
+        // on this node. This node must then switch to a new writer ID, the ID with which it labels the
+        // elements that it pushes (see `CoordinatorConfig::writer_id`).
         if matches!(outcome, Outcome::Failed(Failure::Timeout { .. })) {
             cx.env.rotate_writer_id();
         }

@@ -12,13 +12,14 @@ use crate::transaction::Part;
 /// A list of key locks that are acquired in order.
 #[derive(Debug, Default)]
 pub(super) struct KeyLocks {
+    /// The hashes of the keys. A lock is identified by the hash of its key.
     hashes: Vec<u64>,
     /// The length of the prefix of `hashes` that is locked.
     acquired: usize,
 }
 
 impl KeyLocks {
-    /// The locks for the keys of `parts`, none of them acquired yet.
+    /// The locks for the keys of `parts`, none of them acquired yet. A transaction has one [`Part`] per key.
     pub(super) fn of<'a>(parts: impl Iterator<Item = &'a Part>) -> KeyLocks {
         let mut hashes: Vec<u64> = parts.map(|part| part.key().hash64()).collect();
         hashes.sort_unstable();
@@ -30,8 +31,10 @@ impl KeyLocks {
         self.hashes.is_empty()
     }
 
-    /// Acquires the missing locks, with `first_policy` for the first lock and `rest_policy` for the rest. If
-    /// one of the rest is rejected, releases all locks and starts over with that one.
+    /// Acquires the locks that are not held yet, with the wait-die priority `rank`. `first_policy` determines
+    /// which other operations the transaction may wait for while it holds no lock, and `rest_policy` applies
+    /// once it holds one. If a lock is refused while others are held, releases all locks and starts over,
+    /// beginning with the lock that was refused.
     pub(super) fn acquire(
         &mut self,
         cx: &mut Context<'_>,
@@ -54,7 +57,7 @@ impl KeyLocks {
         LockResult::Acquired
     }
 
-    /// Records that the queued lock has been granted.
+    /// Records that the lock that the transaction was waiting for has been granted.
     pub(super) fn on_granted(&mut self) {
         self.acquired += 1;
     }

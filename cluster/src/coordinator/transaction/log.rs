@@ -1,4 +1,9 @@
-//! The layout of the [transaction log](gyre_storage::Store::transaction_log).
+//! The layout of the [transaction log](gyre_storage::Store::transaction_log), which is the on-disk form of a
+//! node's [`TransactionTable`].
+//!
+//! The key of a log entry consists of the transaction ID and an index. The entry at index 0 holds this node's
+//! Paxos record (its promise, its vote and the decision), and the nodes that take part in the transaction.
+//! The entries after it hold the intent.
 //!
 //! ```text
 //! key   = hlc u64 | coordinator u64 | index u32        big-endian
@@ -6,8 +11,9 @@
 //!         a chunk of the encoded intent                from index 1 on
 //! ```
 //!
-//! The last chunk of an intent is shorter than [`CHUNK_BYTES`], and may be empty. Chunks may be written
-//! separately. An intent that lacks one was never acknowledged, and is ignored.
+//! The last chunk of an intent is shorter than [`CHUNK_BYTES`], and may be empty. The chunks of one intent
+//! may be written in separate batches, so a crash can leave some of them missing. The node has never
+//! acknowledged such an incomplete intent, so the intent is ignored.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +26,8 @@ use crate::transaction::paxos::{Decision, TransactionRecord};
 use crate::transaction::{Intent, TransactionId, TransactionMembers};
 use crate::wire::{Malformed, Reader};
 
-/// The chunk size, which keeps any single log write from blocking the store's other writers for long.
+/// The maximum size of a chunk. Intents are split into chunks so that no single write to the log blocks the
+/// store's other writers for long.
 const CHUNK_BYTES: usize = 1 << 20;
 
 fn key(id: TransactionId, index: u32) -> LogKey {
@@ -65,9 +72,9 @@ struct LoggedTransaction {
 }
 
 impl TransactionTable {
-    /// Rebuilds the table from `log` after a restart. Its intents block their keys immediately;
-    /// [`Coordinator::recover_transactions`](crate::coordinator::Coordinator::recover_transactions) resolves
-    /// them.
+    /// Rebuilds the table from `log` after a restart. The loaded intents block their keys immediately, and
+    /// [`Coordinator::recover_transactions`](crate::coordinator::Coordinator::recover_transactions) later
+    /// finishes their transactions.
     ///
     /// # Errors
     /// [`Malformed`] if `log` has a malformed entry.
@@ -92,10 +99,11 @@ impl TransactionTable {
         Ok(table)
     }
 
-    /// Empties the log of `store`, whose node is leaving its cluster permanently and can no longer query the
-    /// acceptors.
+    /// Empties the transaction log of `store`. This is for a node that leaves its cluster permanently, and
+    /// can therefore no longer ask other nodes for the outcomes of its transactions.
     ///
-    /// Intents that are known to be committed are applied. All others are discarded, as is a malformed log.
+    /// Intents that are known to be committed are applied. All other intents are discarded. If the log is
+    /// malformed, it is discarded as a whole.
     ///
     /// # Errors
     /// Fails if the store has failed. The log is then unchanged.
@@ -114,7 +122,8 @@ impl TransactionTable {
     }
 
     /// The timestamp of the oldest row that an intent in the log of `store` may still apply. Tombstone GC
-    /// must not remove newer tombstones.
+    /// must keep the tombstones that are newer than this timestamp, or applying the intent could bring back a
+    /// deleted value.
     ///
     /// Returns the maximum timestamp if there is no intent, and [`Hlc::ZERO`] if the log is malformed.
     pub(crate) fn oldest_logged_row(store: &Store) -> Result<Hlc, StorageError> {
@@ -128,8 +137,9 @@ impl TransactionTable {
 
 impl LoggedTransaction {
     fn into_entry(self) -> Result<Entry, Malformed> {
-        // Without a record or a whole intent, the entry has no members. It is dropped at the first check,
-        // with its chunks.
+        // The nodes of the transaction are stored both with the Paxos record and in the intent. If the log
+        // has neither the record nor a complete intent, `members` stays empty. The first periodic check of
+        // the table then deletes the entry and its chunks.
         let members = TransactionMembers { acceptors: Vec::new(), nodes: Vec::new(), slot: 0, epoch: 0 };
         let mut entry = Entry::new(members, None, Timing::default());
         entry.logged_chunks = self.last_index;

@@ -1,16 +1,19 @@
 //! Atomic commit of transactions: two-phase commit with durable intents, whose outcome is decided by
 //! [Paxos](crate::transaction::paxos). See `docs/decisions/atomic-commit.md` for the rationale.
 //!
+//! The *participants* of a transaction are the nodes that are asked to prepare it, normally the live replicas
+//! of its keys.
+//!
 //! | file | contents |
 //! |---|---|
-//! | `commit` | the coordinator: prepare, propose, apply |
-//! | `prepare` | a participant locks and validates its keys |
-//! | `table` | the unfinished transactions of a node, and the keys that their intents block |
-//! | `participant` | a node handles a request, persists the result, and applies or discards its intent |
-//! | `log` | the on-disk layout of the table |
-//! | `recovery` | a node finishes a transaction that its coordinator has left unfinished |
-//! | `reads` | reads wait for intents |
-//! | `key_locks` | the locks of several keys |
+//! | `commit` | the coordinator's side of the commit: prepare, propose, apply |
+//! | `prepare` | how a participant locks and validates the keys that it stores |
+//! | `table` | the table of a node's unfinished transactions, and the keys that their intents block |
+//! | `participant` | how a node persists an intent and its Paxos votes, and applies or discards the intent |
+//! | `log` | the on-disk layout of the transaction table |
+//! | `recovery` | how a node finishes a transaction that the coordinator has left unfinished |
+//! | `reads` | how reads wait for intents |
+//! | `key_locks` | how a transaction acquires the locks of its keys |
 
 mod commit;
 mod key_locks;
@@ -36,20 +39,24 @@ use crate::time::MonoMicros;
 pub(crate) struct WorkerTransactionState {
     /// When the table is next checked for overdue transactions; `None` if it was empty at the last check.
     check_at: Option<MonoMicros>,
-    /// Log entries to be deleted. They join the next write, so that a deletion costs no write of its own.
+    /// The keys of the entries that must be deleted from the transaction log. The deletions are added to the
+    /// next write to the log, so that they usually need no disk write of their own.
     obsolete_log_keys: Vec<LogKey>,
+    /// The reads that are waiting for an intent to be applied or discarded.
     blocked_reads: Vec<BlockedRead>,
+    /// When to check again whether the blocked reads can proceed.
     retry_reads_at: MonoMicros,
 }
 
 impl WorkerTransactionState {
-    /// When the worker must next tick for this state.
+    /// When the worker must next call `Coordinator::tick`, to check the table or to retry blocked reads.
     pub(crate) fn next_deadline(&self) -> Option<MonoMicros> {
         let reads = (!self.blocked_reads.is_empty()).then_some(self.retry_reads_at);
         self.check_at.into_iter().chain(reads).min()
     }
 
-    /// Moves any pending check of the table to the next tick, because a peer has failed.
+    /// If a check of the table is scheduled, makes it due immediately. Called when a peer has failed, because
+    /// the transactions that the peer coordinates must then be recovered.
     pub(crate) fn check_soon(&mut self, now: MonoMicros) {
         self.check_at = self.check_at.map(|_| now);
     }

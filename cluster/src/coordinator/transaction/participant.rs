@@ -1,6 +1,9 @@
-//! The participant and acceptor roles of a node. It persists the intent and its votes, and applies or
-//! discards the intent once it learns the decision. It sends a reply only after the state that the reply
-//! reports is in the store.
+//! A node's work as a two-phase commit participant and as a Paxos acceptor of a transaction. The node
+//! persists the intent and its own votes, and applies or discards the intent once it learns the decision. It
+//! replies to a request only after the resulting state is in the store.
+//!
+//! In this file, an *entry* is the state of one transaction in the node's [transaction table](super::table),
+//! and a *record* is the Paxos state in that entry: the node's promise, its vote and the decision.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +21,8 @@ use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord};
 use crate::transaction::{Part, TransactionId, TransactionMembers};
 
-/// The assumed write rate, by which a transaction's timeouts are extended for a large intent.
+/// The assumed rate at which a node writes an intent to disk. The timeouts of a transaction are extended by
+/// the time that its intent takes at this rate.
 const BYTES_PER_MS: usize = 5_000;
 
 /// The recipient of a reply.
@@ -32,15 +36,17 @@ pub(crate) enum Requester {
     Local(RequestId),
 }
 
-/// An entry's write to the store that is in progress.
+/// An update of an entry that is being written to the store.
 #[derive(Debug)]
 pub(super) struct PendingWrite {
     record: TransactionRecord,
     requester: Requester,
-    /// The reply to send after the write; `None` if the request was a prepare.
+    /// The reply to send after the write; `None` if the write serves a prepare request rather than a Paxos
+    /// request.
     reply: Option<PaxosReply>,
-    /// The steps submitted to the store, and the number of their outstanding results.
+    /// The steps that were last submitted to the store.
     steps: Steps,
+    /// How many results the store has yet to report for those steps.
     outstanding: usize,
     failure: Option<Reason>,
     /// Whether the coordinator has [canceled](Environment::cancel_intent) the intent during the write.
@@ -61,14 +67,16 @@ impl Environment {
         Duration::from_millis((bytes / BYTES_PER_MS) as u64)
     }
 
-    /// The timing of an entry created at `now`. Recovery starts shortly before operations on the keys begin
-    /// to fail.
+    /// The timeouts of an entry that is created at `now` for a transaction that writes `bytes` bytes.
+    /// Recovery starts shortly before the transaction counts as in doubt, which is when operations on its
+    /// keys stop waiting and fail.
     pub(super) fn new_timing(&self, now: MonoMicros, bytes: usize) -> Timing {
         let recover_at = now + self.config.timeout / 2 + self.time_to_write(bytes);
         Timing { recover_at, in_doubt_at: recover_at + self.config.timeout / 8, ..Timing::default() }
     }
 
-    /// Adds `entry` to the table. If the transaction already has an entry, returns `entry` instead.
+    /// Adds `entry` to the table. If the transaction already has an entry, leaves the table unchanged and
+    /// gives `entry` back to the caller.
     pub(super) fn register_transaction(
         &mut self,
         now: MonoMicros,
@@ -95,9 +103,11 @@ impl Environment {
         self.start_write(shell, id, requester, |entry| (entry.record, None))
     }
 
-    /// Handles a Paxos request. `members` are needed if it [creates a record](PaxosRequest::creates_record).
+    /// Handles a Paxos request. The caller must pass the transaction's `members` if the request may [create a
+    /// record](PaxosRequest::creates_record) on this node.
     ///
-    /// Returns the reply, or `None` if `requester` receives it when the write has completed.
+    /// Returns the reply if it is available immediately. Otherwise returns `None`, and `requester` receives
+    /// the reply once the write to the store has completed.
     pub(super) fn handle_paxos_request(
         &mut self,
         shell: &mut dyn Shell,
@@ -123,7 +133,8 @@ impl Environment {
         })
     }
 
-    /// Persists the record that `handle` computes from the entry.
+    /// Calls `handle` to compute a new record and a reply from the entry of transaction `id`, and starts to
+    /// persist that record. Returns the reply if it is available immediately.
     fn start_write(
         &mut self,
         shell: &mut dyn Shell,
@@ -136,7 +147,8 @@ impl Environment {
         let Some(entry) = state.entries.get_mut(&id) else {
             return Some(Content::Voted(PaxosReply::Rejected(Ballot::ZERO)));
         };
-        // An entry without members is left over from a partially written intent, and is about to be deleted.
+        // An entry without acceptors is left over from a partially written intent, and is about to be
+        // deleted.
         if entry.write.is_some() || entry.members.acceptors.is_empty() {
             return Some(Content::Failed(Reason::Busy));
         }
@@ -147,7 +159,7 @@ impl Environment {
         self.continue_write(shell, &mut state, id).map(|(_, content)| content)
     }
 
-    /// Starts the next steps of the entry's write. If none is left, ends the write and returns its reply.
+    /// Starts the next steps of the entry's write. If no step is left, ends the write and returns its reply.
     fn continue_write(
         &mut self,
         shell: &mut dyn Shell,
@@ -184,10 +196,11 @@ impl Environment {
         Some((write.requester, content))
     }
 
-    /// The next steps that bring the entry to `record`.
+    /// The steps that must be written next, so that the state of `entry` on disk eventually matches `record`.
     ///
-    /// A batch is atomic, so all steps usually go into one. Large values are stored outside the batch, so
-    /// each such step waits for the previous one.
+    /// A batch is atomic, so all steps usually go into the same batch. A large value may be stored in a
+    /// separate batch, though. If the intent or its rows are large, the steps are therefore submitted one at
+    /// a time, each after the previous one has been stored.
     fn next_steps(&self, entry: &Entry, record: &TransactionRecord) -> Steps {
         let logs_record = *record != entry.record;
         let Some(intent) = entry.intent.as_ref().filter(|_| record.decision != Some(Decision::Abort)) else {
@@ -200,7 +213,8 @@ impl Environment {
         match is_large {
             true if logs_intent => Steps { logs_intent, ..Steps::default() },
             true if logs_record => Steps { logs_record, ..Steps::default() },
-            // No other node will ask for the decision.
+            // Only this node takes part in the transaction. No other node will ask for the decision, so it
+            // need not be logged.
             false if applies_rows && entry.members.nodes == [self.config.node] => {
                 Steps { applies_rows, ..Steps::default() }
             }
@@ -208,6 +222,9 @@ impl Environment {
         }
     }
 
+    /// Whether the rows that the transaction writes to the key of `part` are so large that the store may
+    /// write them in a separate batch. The size includes the key's name, which is stored again with each
+    /// element of a collection.
     pub(super) fn is_large(&self, part: &Part) -> bool {
         let name_bytes = |rows| repeated_name_bytes(part.key().key, rows);
         let elements = part.rows.elements().filter(|_| name_bytes(1) > 0);
@@ -247,8 +264,9 @@ impl Environment {
                 shell.apply(ticket, row);
                 results += 1;
             });
-            // The coordinator normally updates the other replicas. If it has failed, or this node is a
-            // fallback, hinted handoff does.
+            // The coordinator normally sends the rows to the other replicas. If the transaction is being
+            // recovered because the coordinator may have failed, or if this node is a fallback, store hints
+            // so that hinted handoff delivers the rows.
             let (local, replicas) = (self.config.node, self.ring.replicas(part.key().slot()));
             if entry.timing.ballot != Ballot::ZERO || entry.timing.attempts > 0 || !replicas.contains(&local)
             {
@@ -260,7 +278,8 @@ impl Environment {
         results
     }
 
-    /// Drops the intent of `id`, and the entry too unless it has a record.
+    /// Drops the intent of transaction `id` and releases its locks. Also removes the entry, unless the entry
+    /// holds a promise, a vote or a decision.
     fn release_intent(&mut self, shell: &mut dyn Shell, state: &mut State, id: TransactionId) {
         if let Some(mut intent) = self.config.transactions.take_intent(state, id) {
             intent.locks.release(shell);
@@ -275,7 +294,7 @@ impl Environment {
     }
 
     /// Discards the intent of a transaction that will not commit, or has committed without this node as a
-    /// participant. Votes are kept.
+    /// participant. This node's Paxos votes are kept.
     pub(super) fn cancel_intent(&mut self, shell: &mut dyn Shell, now: MonoMicros, id: TransactionId) {
         self.schedule_check(now);
         let table = Arc::clone(&self.config.transactions);
@@ -292,8 +311,8 @@ impl Environment {
         self.schedule_check(now);
         let table = Arc::clone(&self.config.transactions);
         let mut state = table.lock();
-        // An entry that is kept here is recovered later, and that recovery ends with another request to
-        // delete it.
+        // An entry with a write in progress cannot be deleted now. It will be recovered later, and that
+        // recovery ends with another request to delete it.
         let Some(entry) = state.entries.get_mut(&id).filter(|entry| entry.write.is_none()) else { return };
         if std::mem::take(&mut entry.record) != TransactionRecord::default() {
             self.transaction_state.obsolete_log_keys.push(log::record_key(id));
@@ -308,8 +327,8 @@ impl Environment {
             .for_each(|key| shell.log(Ticket::LogDeletion(key), &key, None));
     }
 
-    /// Retries the deletion of a log entry that a full disk has rejected. Otherwise its intent would block
-    /// tombstone GC.
+    /// Schedules another attempt to delete the log entry `key`, after the deletion has failed because the
+    /// disk is full. An intent that remained in the log would block tombstone GC.
     pub(in crate::coordinator) fn retry_deletion(&mut self, now: MonoMicros, key: LogKey) {
         self.transaction_state.obsolete_log_keys.push(key);
         self.schedule_check(now);

@@ -1,5 +1,7 @@
-//! Phase one of two-phase commit on a participant: lock the keys, validate the transaction's read set, and
-//! persist the intent.
+//! Phase one of two-phase commit on a participant. The participant locks the keys, validates them by checking
+//! that they have not changed since the transaction read them, and persists the intent. The intent has one
+//! [`Part`] per key, which holds the digest of the record that the transaction read and the rows that it
+//! writes.
 //!
 //! Wait-die prevents deadlock: a transaction waits for younger lock holders, and is rejected if it conflicts
 //! with an older one.
@@ -21,7 +23,8 @@ use crate::node::NodeId;
 use crate::time::Now;
 use crate::transaction::{Intent, Part, TransactionId};
 
-/// The round in which this node's records are read.
+/// The *round* of the local reads that validate the keys. A round is a number that is embedded in a request
+/// ID, so that a result can be matched to the step that requested it.
 pub(super) const VALIDATING: u8 = 1;
 
 /// The result of comparing a key with the record that the transaction read.
@@ -36,8 +39,9 @@ pub(super) enum Validation {
 /// Validates `part`, whose key is locked. Returns `None` if the record needs a disk read; pass the result of
 /// that read to [`validate_response`].
 ///
-/// From now on, a blind write with an older version than the part's rows is reported as superseded, and
-/// resent with a newer version.
+/// If the transaction writes the key, this call also protects concurrent blind writes from being lost. When
+/// such a write arrives later with an older version than the transaction's rows, this node reports it as
+/// superseded, and its coordinator resends it with a newer version.
 pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorum_mode: QuorumMode) -> Option<Validation> {
     let (key, table) = (part.key(), &cx.env.config.transactions);
     if let Some(reason) =
@@ -48,13 +52,14 @@ pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorum_mode: QuorumMod
     if part.writes() && !cx.shell.begin_rmw(key, part.rows.newest_version()) {
         return Some(Validation::Changed);
     }
-    // Not `Projection::WholeIfReady`: a large collection that the row cache does not keep would fail every
-    // validation.
+    // Wait for the whole record, even if it must be loaded from disk. With `Projection::WholeIfReady`, every
+    // validation of a large collection that the row cache does not keep would fail.
     let record =
         cx.shell.read(Ticket::Versions(cx.op.request(VALIDATING)), key.with_projection(Projection::Whole))?;
     Some(validate_response(part, &Content::Versions(record)))
 }
 
+/// Validates `part` against `content`, the result of reading its key from the local store.
 pub(super) fn validate_response(part: &Part, content: &Content) -> Validation {
     match content {
         Content::Found(record) | Content::Versions(record) if part.matches(record) => Validation::Unchanged,
@@ -89,7 +94,7 @@ impl Coordinator {
         );
     }
 
-    /// Serves a [`Message::Cancel`] for the prepare that arrived on `link` as `request`.
+    /// Serves a [`Message::Cancel`] for the prepare request that arrived on `link` with the ID `request`.
     pub(in crate::coordinator) fn serve_cancel(
         &mut self,
         shell: &mut dyn Shell,
@@ -108,7 +113,8 @@ impl Coordinator {
     }
 }
 
-/// A prepare request, until its intent is in the [table](super::table).
+/// The operation that serves a prepare request. It ends when the intent is added to the [transaction
+/// table](super::table), or when the request is answered without persisting an intent.
 #[derive(Debug)]
 pub(crate) struct PrepareOp {
     link: LinkId,
@@ -123,9 +129,10 @@ pub(crate) struct PrepareOp {
 impl PrepareOp {
     fn lock(&mut self, cx: &mut Context<'_>) -> Action {
         let rank = Version { hlc: self.intent.started_at, node: self.intent.id.coordinator().0 };
-        // The coordinator has locked all keys on its own node, so its earlier transactions on those keys are
-        // decided and about to release them here. Waiting for them cannot deadlock, as long as this
-        // transaction holds no other lock here.
+        // The coordinator has locked all keys on its own node before it sent this request. Any earlier
+        // transaction of that coordinator on the same keys is therefore already decided, and is about to
+        // release its locks on this node too. Waiting for such a transaction cannot deadlock, as long as the
+        // waiting transaction holds no other lock on this node.
         match self.locks.acquire(cx, rank, WaitPolicy::LowerPriorityOrSameNode, WaitPolicy::LowerPriority) {
             LockResult::Acquired => self.validate_from(cx, 0),
             LockResult::Queued => Action::Wait,
@@ -133,6 +140,8 @@ impl PrepareOp {
         }
     }
 
+    /// Validates the keys, starting with the part at index `first`. If none has changed, prepares the
+    /// transaction.
     fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
         let parts = self.intent.parts.iter().enumerate().skip(first);
         for (index, part) in parts.filter(|(_, part)| part.is_validated) {
@@ -161,7 +170,8 @@ impl PrepareOp {
         if let Some(rejected) =
             cx.env.register_transaction(cx.now.mono, id, Entry::new(members, Some(intent), timing))
         {
-            // A recovery has already created an entry.
+            // The table already has an entry for this transaction, because a node that is recovering it has
+            // contacted this node.
             self.locks = rejected.intent.map(|intent| intent.locks).unwrap_or_default();
             return self.reject(cx, Validation::Failed(Reason::Busy));
         }

@@ -1,9 +1,9 @@
 //! Reads at QUORUM and above wait for the intents on their key.
 //!
-//! Once any row of a transaction is visible, a majority of each key's replicas has applied it or holds its
-//! intent. A later quorum read overlaps that majority, so it never misses part of a transaction that an
-//! earlier read has observed. A read waits only for intents that existed when it arrived, so a stream of
-//! transactions cannot starve it.
+//! Once any row of a transaction is visible, the following holds for each key that the transaction writes: a
+//! majority of the key's replicas has either applied the transaction or holds its intent. A later quorum read
+//! overlaps that majority, so it never misses part of a transaction that an earlier read has observed. A read
+//! waits only for intents that existed when it arrived, so a stream of transactions cannot starve it.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ use crate::level::{Consistency, Level, QuorumMode};
 use crate::message::Reason;
 use crate::time::{MonoMicros, Now};
 
-/// How often blocked reads check whether another worker has resolved their intents.
+/// How often blocked reads check whether another worker has applied or discarded the intents that they are
+/// waiting for.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
@@ -26,13 +27,17 @@ pub(super) struct BlockedRead {
     ticket: Ticket,
     key: KeyBuf,
     quorum_mode: QuorumMode,
-    /// The sequence number of the last table entry that the read waits for.
+    /// The sequence number of the newest entry in the transaction table when the read arrived. The read does
+    /// not wait for later entries.
     last_entry: u64,
 }
 
 impl Environment {
-    /// Like [`Shell::read`], for a read at `level`. An in-doubt intent fails the read, unless the read is
-    /// sloppy and may [ignore](super::table::Timing::is_partitioned) it.
+    /// Like [`Shell::read`], but above the level ONE it first waits for the intents on `key`.
+    ///
+    /// The read fails if one of those transactions is in doubt. As an exception, a read with a sloppy quorum
+    /// ignores an intent whose outcome cannot be learned because of a [network
+    /// partition](super::table::Timing::is_partitioned).
     pub(crate) fn read_committed(
         &mut self,
         shell: &mut dyn Shell,

@@ -1,10 +1,12 @@
-//! Recovery: any node that has a table entry for a transaction finishes the transaction if the coordinator
-//! does not.
+//! Recovery: if the coordinator does not finish a transaction, any node that has an entry for the transaction
+//! in its [transaction table](super::table) finishes it.
 //!
 //! 1. If the node does not know the decision, it runs a ballot of [Paxos](crate::transaction::paxos) among
-//!    the acceptors.
-//! 2. It announces the decision to all nodes of the transaction, which apply or discard their intents.
-//! 3. Once all of them have acknowledged it, they delete their records.
+//!    the *acceptors*, the replicas that vote on the transaction's outcome.
+//! 2. It announces the decision to all nodes that take part in the transaction, which apply or discard their
+//!    intents.
+//! 3. Once all of these nodes have acknowledged the decision, it asks them to delete their *records* of the
+//!    transaction, which hold their Paxos votes and the decision.
 //!
 //! An attempt that fails is repeated with exponential backoff. An intent is never dropped because of a
 //! timeout.
@@ -27,24 +29,31 @@ use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Ballot, Decision, NextStep, PaxosReply, PaxosRequest, Proposer};
 use crate::transaction::{TransactionId, TransactionMembers};
 
-/// How often a worker checks the table while it is not empty.
+/// How often a worker checks the transaction table for overdue transactions, as long as the table is not
+/// empty.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Nodes start recovery one after another at this interval, so that their ballots rarely compete.
 const STAGGER: Duration = Duration::from_millis(40);
+/// The longest delay before a node starts recovery, as a multiple of [`STAGGER_INTERVAL`].
 const STAGGER_STEPS_MAX: usize = 6;
 /// The pause after the first failed attempt. It doubles up to [`BACKOFF_DOUBLINGS_MAX`] times.
 const BACKOFF: Duration = Duration::from_millis(50);
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;
-/// How long to wait for an unreachable node: an acceptor that is leaving the ring, or a coordinator that is
-/// outside it.
+/// How long recovery waits for an unreachable node before it continues without that node. This applies only
+/// to an acceptor that is being removed from the ring, and to a coordinator that is not in the ring.
 const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The *round* of the requests of Paxos phase 1. A round is a number that is embedded in a request ID, so
+/// that a reply can be matched to the step that sent the request.
 const PROMISING: u8 = 1;
+/// The round of the requests of Paxos phase 2.
 const ACCEPTING: u8 = 2;
+/// The round of the requests that announce the decision.
 const ANNOUNCING: u8 = 3;
 
 impl Timing {
-    /// Gives another proposer, which is running `ballot`, time to finish.
+    /// Postpones this node's recovery of the transaction, so that the proposer that is running `ballot` has
+    /// time to finish.
     pub(super) fn yield_to(&mut self, ballot: Ballot, now: MonoMicros) {
         self.ballot = self.ballot.max(ballot);
         self.recover_at = self.recover_at.max(now + self.backoff());
@@ -82,17 +91,22 @@ impl Environment {
     /// Whether the records of transaction `id` may be deleted although `node` has not acknowledged the
     /// decision.
     ///
-    /// A coordinator outside the ring may be alive: nodes serve clients before they join. If it missed an
-    /// abort, a delayed prepare would let it commit after all. So the records stay until it is too late for
-    /// it to propose.
+    /// That is allowed if `node` has left the cluster. However, an unreachable coordinator that is not in the
+    /// ring has not necessarily left, because a new node serves clients before it joins the ring. If such a
+    /// coordinator missed an abort and the records were deleted, a delayed prepare request could let it
+    /// commit the transaction after all. The records are therefore kept until the coordinator has timed out
+    /// and can no longer propose *commit*.
     fn may_skip(&self, node: NodeId, (id, entry): (TransactionId, &Entry), now: MonoMicros) -> bool {
         let has_timed_out = now >= entry.timing.in_doubt_at + self.config.timeout + DEPARTURE_TIMEOUT;
         self.has_left(node, &entry.members) && (node != id.coordinator() || has_timed_out)
     }
 
-    /// Whether the acceptor `node` of `entry` will never vote again. A dead node stays in the ring until the
-    /// transition that removes it has ended, and that transition waits for intents, so the node must count as
-    /// gone earlier.
+    /// Whether the acceptor `node` of `entry` will never vote again.
+    ///
+    /// That is true of a node that has left the cluster. It is also true of an unreachable node that a ring
+    /// transition is removing, once the transaction has been in doubt for [`DEPARTURE_TIMEOUT`]. The second
+    /// case avoids a deadlock: a dead node stays in the ring until the transition has ended, and the
+    /// transition in turn waits until the intents are resolved.
     fn will_never_vote(&self, node: NodeId, entry: &Entry, now: MonoMicros) -> bool {
         let remains_owner = |slot| {
             let (masks, index) =
@@ -104,14 +118,16 @@ impl Environment {
             || is_overdue && self.ring.contains(node) && !(0..SLOTS).any(remains_owner)
     }
 
-    /// This node's delay before it recovers a transaction with `members`.
+    /// How long this node waits before it recovers a transaction with `members`: one [`STAGGER_INTERVAL`] for
+    /// each live node of the transaction that has a lower ID.
     fn stagger_delay(&self, members: &TransactionMembers) -> Duration {
         let earlier_nodes =
             members.nodes.iter().filter(|&&node| node < self.config.node && self.is_alive(node)).count();
         STAGGER * u32::try_from(earlier_nodes.min(STAGGER_STEPS_MAX)).unwrap_or_default()
     }
 
-    /// Updates the timing of `entry`. Returns a recovery if one is due and may succeed.
+    /// Updates the timeouts of `entry`, and releases its locks if the transaction is in doubt. Returns a
+    /// recovery operation if an attempt is due and enough nodes are reachable for it to succeed.
     fn check_entry(
         &self,
         shell: &mut dyn Shell,
@@ -156,7 +172,8 @@ impl Environment {
         }
         let timing = &mut entry.timing;
         timing.ballot = timing.ballot.max(entry.record.promised).next(self.config.node.0);
-        // The attempt schedules the next one when it ends.
+        // This `recover_at` only keeps a second attempt from starting while this one runs. When this attempt
+        // ends, `clean_up` sets the actual time of the next one.
         (timing.attempts, timing.recover_at) =
             (timing.attempts.saturating_add(1), now + 2 * self.config.timeout);
         let mut proposer = Proposer::new(timing.ballot, members.acceptors.len());
@@ -242,7 +259,7 @@ pub(crate) struct RecoveryOp {
 }
 
 impl RecoveryOp {
-    /// Runs `inspect` on the entry, unless the entry has been deleted.
+    /// Runs `inspect` on the table entry that is being recovered, unless that entry has been deleted.
     fn with_entry<T>(&self, cx: &Context<'_>, inspect: impl FnOnce(&mut Entry) -> T) -> Option<T> {
         let mut state = cx.env.config.transactions.lock();
         state.entries.get_mut(&self.id).filter(|entry| entry.sequence == self.sequence).map(inspect)
@@ -301,8 +318,8 @@ impl RecoveryOp {
         if self.round == ANNOUNCING {
             return if self.awaited.is_empty() { self.finish(cx) } else { Action::Wait };
         }
-        // An entry allows one write at a time, so the next local request waits for the reply to the previous
-        // one.
+        // Only one update of a table entry can be written to the store at a time. Before this node sends
+        // itself the next request, it must therefore wait for its own reply to the previous one.
         if self.awaited.contains(&cx.env.config.node) {
             return Action::Wait;
         }

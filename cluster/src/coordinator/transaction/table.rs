@@ -1,11 +1,12 @@
 //! The unfinished transactions of a node, shared by its workers.
 //!
-//! An intent protects its keys in two ways. It holds their locks, so that other writers queue behind it. It
-//! is also listed in an index by key, which every validation and every quorum read checks. The locks are
-//! released once the transaction is [in doubt](Timing::in_doubt_at), and do not survive a restart. The index
-//! entries last until the intent is applied or discarded.
+//! An intent protects its keys in two ways. First, it holds their locks, so that other writers wait in the
+//! lock queues. Second, it is listed in an index by key, which every validation and every quorum read checks.
+//! The locks are released once the transaction is [in doubt](Timing::in_doubt_at), and do not survive a
+//! restart. The index entries last until the intent is applied or discarded.
 //!
-//! The index also lists the keys that are *reserved* by a compare-and-set whose outcome is unknown.
+//! The table also lists the *reserved* keys. A primary reserves a key while the outcome of its
+//! compare-and-set on that key is unknown, so that no other write of the key is accepted in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,21 +23,24 @@ use crate::time::MonoMicros;
 use crate::transaction::paxos::{Ballot, Decision, TransactionRecord};
 use crate::transaction::{Part, TransactionId, TransactionMembers};
 
-/// The size of the counting filter that lets most reads skip the table's mutex.
+/// The number of buckets in `TransactionTable::filter`.
 const FILTER_BUCKETS: usize = 4_096;
 
-/// See the [module](self). Each node has one, created by [`TransactionTable::load`].
+/// The unfinished transactions of a node, as described in the [module documentation](self). Each node has one
+/// table, created by [`TransactionTable::load`].
 #[derive(Debug)]
 pub struct TransactionTable {
     state: Mutex<State>,
-    /// For each bucket, the number of indexed keys that hash to it.
+    /// For each bucket, the number of blocked or reserved keys that hash to it. If the count for a key is
+    /// zero, as it is for most reads, the mutex need not be locked.
     filter: Box<[AtomicU32]>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) entries: BTreeMap<TransactionId, Entry>,
-    /// The hashes of the keys that intents block, and whether they block reads as well as writes.
+    /// The index of the keys that intents block, by key hash and transaction. An intent always blocks writes
+    /// of the key. The value is `true` if it blocks reads too.
     blocked_keys: BTreeMap<(u64, TransactionId), bool>,
     /// The hashes of the reserved keys.
     reserved: BTreeSet<u64>,
@@ -48,18 +52,20 @@ pub(super) struct State {
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) members: TransactionMembers,
-    /// The record as stored on disk.
+    /// This node's Paxos state for the transaction (its promise, its vote and the decision), as stored on
+    /// disk.
     pub(super) record: TransactionRecord,
     pub(super) intent: Option<HeldIntent>,
-    /// How many chunks of the intent may be in the log.
+    /// How many chunks of the intent may be in the on-disk [transaction log](super::log).
     pub(super) logged_chunks: u32,
-    /// The write in progress. There is at most one, so that the batches of different workers cannot reorder
-    /// an entry's writes.
+    /// The update of this entry that is being written to the store. There is at most one at a time, because
+    /// different workers commit separate batches, which could otherwise reach the disk in the wrong order.
     pub(super) write: Option<PendingWrite>,
-    /// Distinguishes this entry from a later one of the same transaction.
+    /// The position of this entry in the order of insertion. It distinguishes this entry from one that is
+    /// created later for the same transaction.
     pub(super) sequence: u64,
-    /// Passes a decision that this node has acknowledged to the local coordinator, even if the entry is gone
-    /// by then.
+    /// Set if this node coordinates the transaction. The cell is shared with the commit operation, which can
+    /// therefore read the decision that this node has stored even after this entry has been deleted.
     pub(super) learned_decision: Option<Arc<OnceLock<Decision>>>,
     pub(super) timing: Timing,
 }
@@ -67,6 +73,8 @@ pub(super) struct Entry {
 /// An intent that is neither applied nor discarded.
 #[derive(Debug)]
 pub(super) struct HeldIntent {
+    /// One element for each key: the digest of the record that the transaction read, and the rows that it
+    /// writes.
     pub(super) parts: Vec<Part>,
     pub(super) locks: KeyLocks,
     /// The encoded intent, until it has been written to the log.
@@ -76,14 +84,16 @@ pub(super) struct HeldIntent {
 /// The timeouts and recovery state of an entry.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Timing {
-    /// From this time on, operations no longer wait for the intent.
+    /// From this time on, the transaction counts as in doubt, and operations no longer wait for its intent.
     pub(super) in_doubt_at: MonoMicros,
+    /// When this node next tries to [recover](super::recovery) the transaction.
     pub(super) recover_at: MonoMicros,
+    /// How many recovery attempts this node has started.
     pub(super) attempts: u32,
     /// The highest ballot that this node has tried or seen.
     pub(super) ballot: Ballot,
-    /// Whether the acceptors are on the other side of a network partition. Operations with sloppy quorums
-    /// then ignore the intent.
+    /// Whether the Paxos acceptors, which decide the outcome, are on the other side of a network partition.
+    /// Operations with sloppy quorums then ignore the intent.
     pub(super) is_partitioned: bool,
 }
 
@@ -142,7 +152,9 @@ impl TransactionTable {
         state.inserted_count += 1;
         entry.sequence = state.inserted_count;
         if let Some(intent) = &entry.intent {
-            // Without locks, a writer has nothing to queue on. It waits by reading the key instead.
+            // An intent that was loaded after a restart holds no locks, so a writer cannot wait for it in a
+            // lock queue. The writer waits in its quorum read of the key instead. Such an intent must
+            // therefore block reads of all its keys, including those that it does not write.
             let has_no_locks = intent.locks.is_empty();
             for part in intent.parts.iter().filter(|part| part.is_validated) {
                 let (hash, blocks_reads) = (part.key().hash64(), part.writes() || has_no_locks);
@@ -156,7 +168,8 @@ impl TransactionTable {
         assert!(replaced.is_none(), "a transaction has one entry");
     }
 
-    /// Takes the intent out of the entry of `id`, and unblocks its keys. The caller releases its locks.
+    /// Takes the intent out of the entry of `id`, and unblocks its keys. The caller must release the intent's
+    /// locks.
     pub(super) fn take_intent(&self, state: &mut State, id: TransactionId) -> Option<HeldIntent> {
         let intent = state.entries.get_mut(&id)?.intent.take()?;
         for hash in intent.parts.iter().map(|part| part.key().hash64()) {
@@ -167,8 +180,9 @@ impl TransactionTable {
         Some(intent)
     }
 
-    /// Makes writers of the keys that hash to `key_hash` fail with [`Reason::Busy`], until [`Self::release`].
-    /// The caller must hold their lock, and have found no conflict since it acquired it.
+    /// Makes writers of the keys that hash to `key_hash` fail with [`Reason::Busy`], until [`Self::release`]
+    /// is called. The caller must hold the lock for `key_hash`, and [`Self::conflict`] must have returned
+    /// `None` since the caller acquired that lock.
     pub(crate) fn reserve(&self, key_hash: u64) {
         assert!(self.lock().reserved.insert(key_hash), "a key has one reservation");
         self.bucket(key_hash).fetch_add(1, Ordering::SeqCst);
@@ -185,7 +199,8 @@ impl TransactionTable {
         self.bucket(key_hash).load(Ordering::SeqCst) > 0
     }
 
-    /// The reason, if any, why this node cannot vote on a key that hashes to `key_hash`: [`Reason::Busy`] or
+    /// The reason, if any, why an intent or a reservation keeps this node from validating a transaction or
+    /// accepting a compare-and-set on a key that hashes to `key_hash`: [`Reason::Busy`] or
     /// [`Reason::InDoubt`].
     pub(crate) fn conflict(
         &self,
@@ -213,7 +228,8 @@ impl TransactionTable {
 }
 
 impl State {
-    /// The entries whose intents block a read, or a write, of keys that hash to `key_hash`.
+    /// The entries whose intents block an access to keys that hash to `key_hash`. The access is a write if
+    /// `is_write` is set, and otherwise a read.
     pub(super) fn blocking(&self, key_hash: u64, is_write: bool) -> impl Iterator<Item = &Entry> {
         let (first, last) = (Version::ZERO, Version { hlc: Hlc(u64::MAX), node: u64::MAX });
         let listed =

@@ -1,4 +1,5 @@
-//! Gossip at the maximum cluster size: messages stay bounded, and paging covers every member.
+//! Gossip at the maximum cluster size: messages stay within the size limit, and successive SYN messages, each
+//! with one *page* of the member list, cover every member.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,8 @@ fn large_cluster() -> (Topology, Vec<NodeId>) {
     (topology(ids.iter().copied()), ids.into_iter().map(NodeId).collect())
 }
 
-/// A node that has every member's entries, and heartbeat `counter` from each.
+/// Creates the node `ids[index]`, which already has every member's entries, and has received from every
+/// member a heartbeat with the value `counter`.
 fn node_with_full_state(index: usize, ids: &[NodeId], topology: &Topology, counter: u64) -> Gossip {
     let mut gossip = node(ids[index].0, 1, topology, START);
     let values = node_state(1).encode_values();
@@ -63,9 +65,10 @@ fn a_new_node_receives_the_state_of_all_members() {
     while !knows_all_members(&nodes[0]) {
         exchange(&mut nodes, 0, 1, START);
         exchanges += 1;
-        assert!(exchanges < 400, "all entries of {MEMBER_COUNT} members need about a megabyte");
+        assert!(exchanges < 400, "too many exchanges for the entries of {MEMBER_COUNT} members");
     }
-    // Exclude node 1, because its peer was set up with a heartbeat that node 1 has not reached yet.
+    // The two nodes differ in their view of `nodes[0]`, so exclude that member: `nodes[1]` was set up with a
+    // heartbeat of `nodes[0]` that `nodes[0]` itself has not reached yet.
     let others = |gossip: &Gossip| {
         gossip.members.iter().filter(|peer| peer.id != ids[0]).map(Peer::digest).collect::<Vec<_>>()
     };
@@ -86,7 +89,7 @@ fn urgent_updates_are_piggybacked_on_every_page() {
         entries: [GossipEntry { kind: 5, version: 2, value: [9, 0, 0, 0].into() }].into(),
     };
     nodes[0].apply_delta(&delta, &mut Vec::new());
-    // Use a page that does not include the third node.
+    // Start each page just after the third node, so that its digest is in the SYN only if it is piggybacked.
     for round in 0..=PIGGYBACK_ROUNDS {
         nodes[0].page_start = index + 1;
         let syn = nodes[0].build_syn();

@@ -176,7 +176,8 @@ proptest! {
                 }
             }
         }
-        // Two passes of exchanges around the ring propagate all state to all nodes.
+        // Each node exchanges with the next one, in a circle. Two such passes propagate all state to all
+        // nodes.
         for _ in 0..2 {
             (0..5).for_each(|a| { exchange(&mut nodes, a, (a + 1) % 5, START); });
         }
@@ -225,7 +226,7 @@ fn messages_that_exceed_a_limit_are_rejected() {
     assert!(!decodes(&message(vec![entry(100, 0, 1)], 0)), "version 0 is invalid");
     assert!(
         !decodes(&message(vec![entry(100, 5, 1)], 5)),
-        "the entry is not newer than the delta's base version"
+        "the entry is not newer than the delta's `after_version`"
     );
     assert!(!decodes(&message(vec![entry(101, 1, 1), entry(100, 1, 1)], 0)), "the kinds are out of order");
     assert!(!decodes(&message(vec![entry(100, 1, 1), entry(100, 2, 1)], 0)), "a kind occurs twice");

@@ -1,4 +1,4 @@
-//! Messages round-trip through the wire format, and the decoder never panics.
+//! Tests that anti-entropy messages round-trip through the wire format, and that the decoder never panics.
 
 use crate::repair::work::{ElementsRequest, LargeKey};
 use gyre_storage::tree::{PrefixRange, RangeDigest};
@@ -144,6 +144,8 @@ proptest! {
     }
 }
 
+/// A request may ask for only a limited amount of work. The decoder also rejects a split into zero subranges,
+/// and key hashes that are not in ascending order.
 #[test]
 fn requests_that_exceed_the_step_limits_are_rejected() {
     let whole = PrefixRange { from: 0, end: PREFIX_END };

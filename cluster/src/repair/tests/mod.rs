@@ -1,4 +1,9 @@
-//! Tests that diverged replicas converge despite concurrent writes and faults, and at a bounded cost.
+//! Tests that anti-entropy makes diverged replicas converge despite concurrent writes and faults, and that it
+//! sends few rows and messages to do so.
+//!
+//! In each pair of nodes, one node initiates the sessions and the other responds. A session compares the
+//! slots in groups called *portions*, and records each completed slot as *verified* as of the time at which
+//! its portion started.
 
 mod messages;
 mod properties;
@@ -17,7 +22,7 @@ use world::{Node, World, ring, scramble, version};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// A two-node cluster in which both nodes have the same `keys` keys.
+/// A two-node cluster in which both nodes have the same keys. `key_count` is the number of keys.
 fn two_nodes_in_sync(keys: usize) -> World {
     let mut world = World::new(2, 2);
     for n in 0..keys {
@@ -104,8 +109,8 @@ fn an_empty_node_receives_all_rows_in_bounded_steps() {
     assert!(compared < 64, "ranges that one side lacks are not split: {compared}");
 }
 
-/// Counts the rows sent to a node that lacks `keys` keys held by two peers, one of which becomes reachable
-/// `delay` after the other.
+/// Counts the rows sent to an empty node whose two peers both hold the same `key_count` keys. The second peer
+/// becomes reachable `delay` after the first.
 fn rows_sent_to_empty_node(keys: u64, delay: Duration) -> u64 {
     let mut world = World::new(3, 3);
     for n in 0..keys {
@@ -123,7 +128,8 @@ fn rows_sent_to_empty_node(keys: u64, delay: Duration) -> u64 {
 #[test]
 fn missing_rows_are_rarely_received_from_two_peers() {
     let keys = 30_000;
-    // The sessions start together, or one nearly catches up with the other. The whole transfer takes 0.3 s.
+    // The whole transfer takes 0.3 s. With these delays, the two sessions either start together, or the later
+    // one comes close to the slots that the earlier one is comparing.
     let rows = [0, 60, 130, 170, 220, 260].map(Duration::from_millis).map(|delay| {
         let rows = rows_sent_to_empty_node(keys, delay);
         assert!(rows <= keys * 6 / 5, "{rows} rows for {keys} missing keys, delay {delay:?}");
@@ -147,7 +153,7 @@ fn only_the_differing_buckets_of_a_large_collection_are_sent() {
     world.assert_replicas_equal();
     assert_eq!(world.node(1).read("set").elements().map(|set| set.len(ElementKind::Set)), Some(99_999));
     println!("{} rows, {} bytes", world.rows_sent(), world.bytes_sent);
-    assert!(world.bytes_sent < 60_000, "{} bytes of 4,000,000", world.bytes_sent);
+    assert!(world.bytes_sent < 60_000, "{} bytes sent; the whole set has about 4,000,000", world.bytes_sent);
 }
 
 #[test]
@@ -199,7 +205,7 @@ fn counter_cells_are_sent_in_both_directions() {
     world.put(&[1, 2], "n", b"10", version(1, 1));
     world.node(1).put_counter("n", 71, version(1, 1), 5, version(2, 1));
     world.node(2).put_counter("n", 72, version(1, 1), 6, version(3, 2));
-    // One side has the newer row, and the other has a cell that the first lacks.
+    // For the key `m`, node 1 has the newer row, and node 2 has a cell that node 1 lacks.
     world.node(1).put_counter("m", 71, version(0, 0), 5, version(2, 1));
     world.node(2).put("m", b"1", version(1, 2));
     world.run_for(Duration::from_secs(15));
@@ -323,7 +329,7 @@ fn an_interrupted_session_repeats_at_most_one_portion() {
     world.down.clear();
     world.run_for(Duration::from_secs(1));
     let (_, remaining_slots) = progress(&world).expect("the session resumes");
-    assert!(remaining_slots < total - done + 4_096, "it resumes where it stopped: {remaining_slots}");
+    assert!(remaining_slots < total - done + 4_096, "finished slots are not redone: {remaining_slots}");
     world.run_until_idle(MINUTE);
     world.assert_replicas_equal();
     assert!(world.rows_sent() < 4_300, "transferred rows are not sent again: {}", world.rows_sent());
@@ -356,7 +362,8 @@ fn a_peer_restart_aborts_the_session() {
     let mut world = two_nodes_in_sync(3_000);
     repair_all(&mut world);
     world.run_for(Duration::from_millis(4));
-    // The broken links go unnoticed; only the process ID reveals the restart.
+    // The initiator is not told that its peer went down, so it can detect the restart only by the new process
+    // ID in the peer's replies.
     let responder = responder(&world);
     world.restart(responder);
     world.run_for(Duration::from_secs(1));
@@ -439,7 +446,7 @@ fn orphaned_rows_are_handed_off_to_their_replicas_and_then_deleted() {
         }
         world.node(1).put(&key, b"v", version(1_060_000, 1));
         if n % 10 == 0 {
-            // Node 1's own actor.
+            // 1,000 is node 1's own actor ID (see `world::config`).
             world.node(1).put_counter(&key, 1_000, version(1_060_000, 1), 1, version(1_060_001, 1));
             with_counters += 1;
         }
@@ -463,7 +470,7 @@ fn a_fallback_keeps_its_own_sibling_cell_after_the_handoff() {
     let mut world = World::new(6, 3);
     world.run_for(MINUTE);
     let name = (0..400).map(|n| format!("key-{n}")).find(|key| !world.replicas(key).contains(&1)).unwrap();
-    // Node 1's own actor.
+    // 1,000 is node 1's own actor ID (see `world::config`).
     let (actor, version) = (1_000, version(1_060_000, 1));
     let (mut siblings, mut set) = (SiblingSet::default(), Vec::new());
     siblings.put(Sibling::new(Dot { actor, event: version.hlc.0 }, None, b"v"));
@@ -511,7 +518,7 @@ fn a_non_replica_is_rejected_and_a_ring_change_aborts_sessions() {
         let replicas = world.replicas(&key);
         world.put(&replicas[..1], &key, b"v", version(1_000, 1));
     }
-    // One node's ring makes it a replica of every slot.
+    // Only node 1 gets a different ring, in which it is a replica of every slot.
     let larger_ring = ring(4, 4);
     world.set_ring(1, &larger_ring);
     repair_all(&mut world);

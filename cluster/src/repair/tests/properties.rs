@@ -1,5 +1,5 @@
-//! Property test: an anti-entropy session leaves both nodes with the union of their rows, for any data and
-//! any division into steps.
+//! Property test: an anti-entropy session leaves both nodes with the union of their rows, whatever rows they
+//! start with, and even if messages are lost.
 
 use std::time::Duration;
 
@@ -9,16 +9,18 @@ use proptest::prelude::*;
 use super::world::{World, scramble, version};
 use crate::node::NodeId;
 
-/// Message loss patterns, by message number.
+/// Patterns of message loss. Each function takes a message's sequence number, and returns whether to drop the
+/// message.
 const LOSS_PATTERNS: [fn(u64) -> bool; 5] =
     [|_| false, |n| scramble(n) % 53 == 2, |n| scramble(n) % 91 == 1, |n| n < 4, |n| scramble(n) % 67 == 5];
 
-/// A write: the nodes (bits 0 and 1), the key, the operation (0 delete, 1 set, 2 and up increment), and the
-/// timestamp.
+/// A write: a bit mask of the nodes that store it (bit 0 for node 1, bit 1 for node 2), the number of the
+/// key, the operation, and the timestamp. Operation 0 deletes the key and 1 sets it. Any higher number
+/// increments the key's counter, and is also the ID of the actor that does so.
 type Write = (u8, u8, u8, u64);
 
 fn write(world: &mut World, (nodes, key, kind, clock): Write) {
-    // Few slots, so that ranges have several keys.
+    // The hash tag puts all keys into three slots, so that the compared ranges contain several keys.
     let key = format!("{{{}}}{key}", key % 3);
     for node in [1, 2].into_iter().filter(|node| nodes >> (node - 1) & 1 == 1) {
         let (base, stamp) = (version(5, 1), version(clock + 1, u64::from(kind)));

@@ -1,4 +1,5 @@
-//! A test cluster with real stores and a simulated network with latency.
+//! A test cluster for anti-entropy. Each node has an in-memory [`Store`], and the network is simulated, with
+//! a fixed latency.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::time::{MonoMicros, UnixMillis};
 
 /// Message latency, in microseconds.
 const LATENCY_US: u64 = 500;
-/// Duration of a step, in microseconds.
+/// The simulated duration of one operation on a store ([`RepairWork`]), in microseconds.
 const STEP_US: u64 = 200;
 /// The wall clock when the monotonic clock is 0.
 const WALL_MS: u64 = 1_000_000;
@@ -53,9 +54,10 @@ pub(super) struct World {
     pub(super) messages_sent: u64,
     /// Nodes that are partitioned from the rest.
     pub(super) down: Vec<NodeId>,
-    /// Selects the messages to drop, by message number.
+    /// Takes a message's sequence number, and returns whether to drop the message.
     pub(super) should_drop: fn(u64) -> bool,
-    /// Called before each step of work.
+    /// Called before each operation on a store, with all nodes and the ID of the node that runs the
+    /// operation.
     pub(super) before_work: Option<BeforeWork>,
 }
 
@@ -72,7 +74,8 @@ pub(super) fn version(clock: u64, node: u64) -> Version {
     Version { hlc: Hlc::from_millis(clock), node }
 }
 
-/// Scrambles message numbers, so that losses hit every kind of step.
+/// Hashes a message's sequence number, so that dropping messages by number does not always hit the same kind
+/// of message.
 pub(super) fn scramble(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40
 }
@@ -108,7 +111,7 @@ impl World {
         self.nodes.get_mut(&NodeId(id)).unwrap()
     }
 
-    /// Stores a string on these nodes.
+    /// Stores the string `value` under `key` on each of `nodes`.
     pub(super) fn put(&mut self, nodes: &[u64], key: &str, value: &[u8], version: Version) {
         for &node in nodes {
             self.node(node).put(key, value, version);
@@ -300,7 +303,8 @@ impl World {
             let mut states = self.ring.replicas(slot).iter().map(|id| {
                 let store = &self.nodes[id].store;
                 let states = store.key_states(range, usize::MAX).unwrap().states;
-                // Ignore the newest version: it may belong to a superseded cell that only one side has.
+                // Do not compare the keys' newest versions: a key's newest version may belong to a superseded
+                // cell that only one replica has.
                 let states: Vec<_> =
                     states.iter().map(|state| (state.hash, state.digest, state.is_live)).collect();
                 (store.range_digests(&[range]).unwrap(), states)
@@ -383,7 +387,8 @@ impl Node {
         self.store.read(KeyRef::new(0, key.as_bytes())).unwrap()
     }
 
-    /// Records a missed row for which there is no hint space, which marks the slot for repair.
+    /// Simulates that a replica has missed a write to `key` and this node has no space for the hint. This
+    /// marks the key's slot for repair.
     pub(super) fn drop_hint(&self, key: &str, version: Version) {
         let mut batch = self.store.batch();
         batch.record_dropped_hint(KeyRef::new(0, key.as_bytes()), version);

@@ -1,5 +1,6 @@
-//! Compares VC.SET and VC.DEL with a model based on causal histories, while rows reach the replicas one at a
-//! time. Also tests the limits on siblings.
+//! Compares VC.SET and VC.DEL with a model that tracks exactly which writes each node and client knows of
+//! (its causal history). A row may reach only some of the replicas at first. Also tests the limits on
+//! siblings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,11 +19,13 @@ const CLIENTS: usize = 3;
 enum Step {
     /// VC.GET: a client reads and merges the records of `nodes`.
     Get { client: usize, nodes: u8 },
-    /// VC.SET on `node`, which first reads from `read_from`. The row reaches the nodes in `reached`.
+    /// VC.SET on `node`, which first reads the records of the nodes in `read_from`. The row reaches the nodes
+    /// in `reached`.
     Put { client: usize, node: usize, read_from: u8, reached: u8, omits_context: bool },
     /// Like `Put`, but for VC.DEL.
     Delete { client: usize, node: usize, read_from: u8, reached: u8 },
-    /// A plain SET or DEL, with a timestamp `clock_lag` steps behind the clock of `node`.
+    /// A plain SET or DEL, whose timestamp is behind the clock of `node` by as much as that clock advances in
+    /// `clock_lag` writes.
     Plain { node: usize, reached: u8, is_deletion: bool, clock_lag: u64 },
     /// One node merges the record of another.
     Sync { from: usize, to: usize },
@@ -55,7 +58,7 @@ struct ModelWrite {
     is_deletion: bool,
 }
 
-/// A causal history: all known writes, by their number.
+/// A causal history: all known writes, by their ID.
 #[derive(Clone, Debug, Default)]
 struct History(BTreeMap<u64, ModelWrite>);
 
@@ -64,7 +67,8 @@ impl History {
         self.0.values().map(|model_write| model_write.base).max().unwrap_or_default()
     }
 
-    /// The causal maxima: the writes on the newest base that no known write on that base has replaced.
+    /// The causal maxima, which are the values that a read must return. Among the known writes that have the
+    /// newest base, they are those that are not deletions and that no other such write has replaced.
     fn maxima(&self) -> BTreeSet<u64> {
         let base = self.base();
         let current = || self.0.iter().filter(|(_, model_write)| model_write.base == base);
@@ -98,6 +102,7 @@ struct Node {
 
 struct World {
     nodes: Vec<Node>,
+    /// For each client, the context from its last VC.GET, and the IDs of the writes that the context covers.
     contexts: Vec<(CausalContext, BTreeSet<u64>)>,
     next_write_id: u64,
 }
@@ -192,7 +197,8 @@ impl World {
         let effect = apply_in_context(rmw, &record, NOW, dot).unwrap();
         let base = history.base().max(context.base);
         let is_deletion = matches!(rmw, Rmw::DeleteSiblings { .. });
-        // A row carries the actor's whole history, except for plain writes (those without a context).
+        // A node that receives the row learns of all writes that the actor knows of, except for plain writes
+        // (those without a context), which are stored in the register.
         history.0.retain(|_, model_write| !model_write.is_plain);
         history.0.insert(self.next_write_id, ModelWrite { base, replaced, is_plain: false, is_deletion });
         self.next_write_id += 1;
@@ -294,7 +300,7 @@ fn a_plain_value_outside_the_context_remains_as_a_sibling() {
     key.put(b"", b"blind");
     assert_eq!(key.values(), [&b"blind"[..], b"plain"]);
     key.put(&context, b"seen");
-    assert_eq!(key.values(), [&b"seen"[..], b"blind"], "the plain value was seen, the other was not");
+    assert_eq!(key.values(), [&b"seen"[..], b"blind"], "the context covers only the plain value");
 }
 
 #[test]
@@ -418,7 +424,8 @@ fn a_key_that_many_actors_have_written_moves_to_a_new_base_and_loses_nothing() {
     );
 }
 
-/// The metadata overhead in bytes: of the newest row, of the record, and of the token.
+/// Three sizes in bytes: the newest row without its values, the record without its values, and the context
+/// token that VC.GET returns.
 fn metadata_bytes(key: &SingleWriter) -> [usize; 3] {
     let values: usize = key.values().iter().map(Vec::len).sum();
     let cell = key.record.sibling_cells().max_by_key(|cell| cell.version).unwrap();
@@ -430,7 +437,7 @@ fn metadata_bytes(key: &SingleWriter) -> [usize; 3] {
     [row, key.record.encoded().len() - values, token]
 }
 
-/// Checks the table in `docs/siblings.md`.
+/// Checks the table of metadata sizes in `docs/siblings.md`.
 #[test]
 fn metadata_at_1_5_and_20_actors_is_what_the_documentation_says() {
     for (actors, merged, concurrent) in [

@@ -172,10 +172,10 @@ fn no_member_expires_while_another_is_also_down() {
     world.run_for(GRACE / 2);
     world.stop(5);
     world.run_for(3 * GRACE);
-    assert!(world.expired_members().is_empty(), "they share slots, which must not lose two replicas");
+    assert!(world.expired_members().is_empty(), "nodes 4 and 5 share slots, which must not lose both");
     world.start(5);
     world.run_for(STEP);
-    assert!(world.expired_members().is_empty(), "node 5 must observe the full downtime itself");
+    assert!(world.expired_members().is_empty(), "node 5 has not seen node 4 down for long enough");
     world.run_for(2 * GRACE);
     assert_eq!(world.expired_members(), [4]);
 }
@@ -206,7 +206,7 @@ fn an_expired_replica_blocks_the_expiry_of_the_other_replicas() {
     assert_eq!(world.expired_members(), [4]);
     world.stop(5);
     world.run_for(3 * GRACE);
-    assert_eq!(world.expired_members(), [4], "all five share slots");
+    assert_eq!(world.expired_members(), [4], "node 5 shares slots with the expired node 4");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Key cases: expiry, multi-key commands and their counts, SCAN.
+//! Test cases about keys: expiry, commands on several keys, and SCAN.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use crate::job::Job;
 
 use super::{CaseResult, call, ensure, expect_eq, expect_range, unix_seconds};
 
-/// Keys expire on time, and the EXPIRE family honors its conditions.
+/// Keys expire on time, and EXPIRE and its variants respect the conditions NX, XX, GT and LT.
 pub(super) async fn expiry<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     let key = job.key("expiry", "");
     let options = SetOptions { expiry: Some(Expiry::Px(300)), ..SetOptions::default() };
@@ -33,16 +33,17 @@ pub(super) async fn expiry<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     expect_eq(call!(c, "PEXPIRETIME", key), at * 1000 + 5, "PEXPIRETIME")?;
     expect_eq(call!(c, "PERSIST", key), 1, "PERSIST")?;
     expect_eq(call!(c, "TTL", key), -1, "TTL after PERSIST")?;
-    expect_eq(call!(c, "EXPIRE", key, "-1"), 1, "EXPIRE into the past")?;
+    expect_eq(call!(c, "EXPIRE", key, "-1"), 1, "EXPIRE with a negative TTL")?;
     expect_eq(c.exists(&[key]).await, 0, "EXISTS")
 }
 
-/// Builds a key name: in any slot for a standalone client, and in one shared slot for a cluster driver.
+/// Builds a key name. For a cluster client, all keys of a case are in the same slot, so that one command may
+/// use several of them. For a standalone client, they are spread over many slots.
 fn name<F: Adapter>(job: &Job, case: &str, name: impl std::fmt::Display) -> String {
     if F::CLUSTER { job.key(case, name) } else { job.spread(case, name) }
 }
 
-/// MSET, MGET, MSETNX.
+/// MSET and MGET write and read many keys at once, and MSETNX writes nothing if one of its keys exists.
 pub(super) async fn mget<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     let keys: Vec<String> = (0..100).map(|i| name::<F>(job, "mget", i)).collect();
     let pairs: Vec<(String, String)> =
@@ -58,7 +59,7 @@ pub(super) async fn mget<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     expect_eq(c.del(&keys).await, 100, "DEL")
 }
 
-/// The counts of DEL, UNLINK, EXISTS and TOUCH.
+/// DEL, UNLINK, EXISTS and TOUCH return the right number of keys, even if some keys are missing or repeated.
 pub(super) async fn del_exists<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     let [a, b, d, none] = ["a", "b", "c", "none"].map(|each| name::<F>(job, "del", each));
     let pairs = [&a, &b, &d].map(|key| (key.clone(), "v".to_owned()));
@@ -72,8 +73,9 @@ pub(super) async fn del_exists<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     expect_eq(c.exists(&[a, b, d]).await, 0, "EXISTS")
 }
 
-/// SCAN returns each of `job.many` keys, exactly once for a standalone client. A cluster driver may see
-/// duplicates, because it scans every primary, and every Gyre node returns the keys of the whole cluster.
+/// SCAN returns all of the `job.many` keys that this case writes. A standalone client sees each key exactly
+/// once. A cluster client may see duplicates, because it scans every node, and every Gyre node returns the
+/// keys of the whole cluster.
 pub(super) async fn scan<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     let name = |i| if F::PIPELINE_NEEDS_ONE_SLOT { job.key("scan", i) } else { job.spread("scan", i) };
     let expected: HashSet<String> = (0..job.many).map(name).collect();

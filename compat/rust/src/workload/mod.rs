@@ -1,4 +1,5 @@
-//! The shared workload (`compat/README.md` lists the cases), generic over [`Adapter`].
+//! The test cases that all Rust clients run, written against the [`Adapter`] trait. `compat/README.md`
+//! describes each case.
 
 mod keys;
 mod values;
@@ -22,7 +23,8 @@ macro_rules! call {
 }
 use call;
 
-/// Runs the job's cases with the client `F`, one connection each, and prints a line for each.
+/// Runs the job's cases with the given type of adapter. Opens a new connection for each case, and prints each
+/// result as one line.
 pub async fn run<F: Adapter>(job: &Job) {
     for case in &job.cases {
         let started = Instant::now();

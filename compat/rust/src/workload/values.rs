@@ -1,10 +1,11 @@
-//! Value cases: SET's options, string commands, binary and large values, counters.
+//! Test cases about values: the options of SET, string commands, binary and large values, and counters.
 
 use crate::adapter::{Adapter, Condition, Expiry, Reply, SetOptions};
 use crate::job::Job;
 
 use super::{CaseResult, call, ensure, expect_eq, expect_error, expect_range, unix_seconds};
 
+/// A SET without any options.
 const PLAIN: SetOptions = SetOptions { expiry: None, condition: None, get: false };
 
 fn with_expiry(expiry: Expiry) -> SetOptions {
@@ -15,7 +16,7 @@ fn with_condition(condition: Condition) -> SetOptions {
     SetOptions { condition: Some(condition), ..PLAIN }
 }
 
-/// Every option of SET.
+/// Every option of SET has its documented effect, alone and in combination with other options.
 pub(super) async fn set<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     let name = job.key("set", "k");
     let key = name.as_bytes();
@@ -57,7 +58,7 @@ pub(super) async fn set<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     expect_eq(c.del(std::slice::from_ref(&name)).await, 1, "DEL")
 }
 
-/// The other string commands and the commands on keys of any type.
+/// Tests the string commands other than SET, and the generic commands TYPE, RENAME and COPY.
 pub(super) async fn strings<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     let (key, other) = (job.key("strings", "k"), job.key("strings", "other"));
     expect_eq(call!(c, "SETNX", key, "Hello"), 1, "SETNX")?;
@@ -106,7 +107,7 @@ pub(super) async fn empty<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     expect_eq(c.del(&[key]).await, 1, "DEL")
 }
 
-/// Keys and values outside ASCII.
+/// Keys and values may contain non-ASCII text.
 pub(super) async fn unicode<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     for name in ["ключ", "鍵", "🔑 clé", "a\u{301}"] {
         let key = job.key("unicode", name);
@@ -128,7 +129,7 @@ pub(super) async fn big_value<F: Adapter>(c: &mut F, key: &str, size: usize) -> 
     expect_eq(c.del(&[key.to_owned()]).await, 1, "DEL")
 }
 
-/// INCR and its family, including 500 in one pipeline.
+/// Tests INCR and its variants, an overflow, and a pipeline of 500 INCR commands.
 pub(super) async fn counters<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     let key = job.key("counters", "");
     expect_eq(c.incr(&key).await, 1, "INCR")?;

@@ -1,4 +1,5 @@
-//! Connection cases: handshake, pipelines, errors, reconnecting, databases, other nodes.
+//! Test cases about connections: connecting, pipelines, error replies, reconnecting, selecting a database,
+//! and reading through other nodes.
 
 use std::time::{Duration, Instant};
 
@@ -7,9 +8,10 @@ use crate::job::Job;
 
 use super::{CaseResult, call, ensure, expect_eq, expect_error, expect_range};
 
+/// A SET without any options.
 const PLAIN: SetOptions = SetOptions { expiry: None, condition: None, get: false };
 
-/// PING, ECHO, INFO, CLIENT SETNAME.
+/// A new connection can run PING, ECHO, INFO and CLIENT SETNAME, and can write keys in many slots.
 pub(super) async fn connect<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     expect_eq(c.call_entry(&["PING"]).await, "PONG", "PING")?;
     expect_eq(c.call_entry(&["ECHO", "a\r\nb ✓"]).await, "a\r\nb ✓", "ECHO")?;
@@ -20,7 +22,8 @@ pub(super) async fn connect<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     expect_eq(c.call_entry(&["CLIENT", "SETNAME", "compat"]).await, "OK", "CLIENT SETNAME")?;
     expect_eq(c.call_entry(&["CLIENT", "GETNAME"]).await, "compat", "CLIENT GETNAME")?;
     for i in 0..20 {
-        let key = job.spread("connect", i); // in different slots: a cluster driver uses every node
+        // The keys are in different slots, so that a cluster client has to connect to every node.
+        let key = job.spread("connect", i);
         expect_eq(c.set(key.as_bytes(), b"v", PLAIN).await, "OK", "SET")?;
         expect_eq(c.del(&[key]).await, 1, "DEL")?;
     }
@@ -54,7 +57,7 @@ pub(super) async fn pipeline<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
         expect_eq(del, 1, "DEL")?;
     } else {
         expect_error(replies.map(|_| Reply::Nil), "not an integer")?;
-        expect_eq(c.exists(&[key]).await, 0, "EXISTS: the commands after the failing one ran")?;
+        expect_eq(c.exists(&[key]).await, 0, "EXISTS after the DEL that follows a failure")?;
     }
     for reply in c.pipeline((0..half).map(|i| args(&["DEL", &name(i)])).collect()).await? {
         expect_eq(reply, 1, "DEL")?;
@@ -85,7 +88,8 @@ pub(super) async fn unknown<F: Adapter>(c: &mut F) -> CaseResult {
     expect_eq(c.call_entry(&["CLIENT", "ID"]).await, before, "CLIENT ID after unknown commands")
 }
 
-/// After CLIENT KILL of its own connection the client works again, on a new connection.
+/// After CLIENT KILL has closed the client's own connection, the client reconnects and can run commands
+/// again.
 pub(super) async fn reconnect<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     let Reply::Int(before) = c.call_entry(&["CLIENT", "ID"]).await? else {
         return Err("no CLIENT ID".to_owned());
@@ -109,21 +113,22 @@ pub(super) async fn reconnect<F: Adapter>(c: &mut F, job: &Job) -> CaseResult {
     expect_eq(c.del(&[key]).await, 1, "DEL")
 }
 
-/// SELECT separates keys; FLUSHDB empties one database (tested only if `job.flush` allows it).
+/// Each database has its own keys, and FLUSHDB empties only one database. FLUSHDB is tested only if
+/// `job.flush` allows it.
 pub(super) async fn databases<F: Adapter>(db0: &mut F, job: &Job) -> CaseResult {
     let key = job.key("databases", "");
     let mut db9 = F::open(job, &job.entry, 9).await?;
-    expect_eq(db0.set(key.as_bytes(), b"0", PLAIN).await, "OK", "SET in 0")?;
-    expect_eq(db9.get(key.as_bytes()).await, Reply::Nil, "GET in 9")?;
-    expect_eq(db9.set(key.as_bytes(), b"9", PLAIN).await, "OK", "SET in 9")?;
-    expect_eq(db0.get(key.as_bytes()).await, "0", "GET in 0")?;
-    expect_range(db9.call_entry(&["DBSIZE"]).await, 1, i64::MAX, "DBSIZE of 9")?;
+    expect_eq(db0.set(key.as_bytes(), b"0", PLAIN).await, "OK", "SET in database 0")?;
+    expect_eq(db9.get(key.as_bytes()).await, Reply::Nil, "GET in database 9")?;
+    expect_eq(db9.set(key.as_bytes(), b"9", PLAIN).await, "OK", "SET in database 9")?;
+    expect_eq(db0.get(key.as_bytes()).await, "0", "GET in database 0")?;
+    expect_range(db9.call_entry(&["DBSIZE"]).await, 1, i64::MAX, "DBSIZE of database 9")?;
     if job.flush {
         expect_eq(db9.call_entry(&["FLUSHDB"]).await, "OK", "FLUSHDB")?;
         expect_eq(db9.call_entry(&["DBSIZE"]).await, 0, "DBSIZE after FLUSHDB")?;
     }
-    expect_eq(db9.del(std::slice::from_ref(&key)).await, i64::from(!job.flush), "DEL in 9")?;
-    expect_eq(db0.del(&[key]).await, 1, "DEL in 0")?;
+    expect_eq(db9.del(std::slice::from_ref(&key)).await, i64::from(!job.flush), "DEL in database 9")?;
+    expect_eq(db0.del(&[key]).await, 1, "DEL in database 0")?;
     db9.close().await;
     Ok(())
 }

@@ -10,14 +10,15 @@ use crate::client::commands::client::tracking;
 use crate::client::registry::{BufferSizes, ClientEntry};
 use crate::client::settings::SessionSettings;
 
-/// The line of `entry`, whose last command is `command`.
+/// Returns the line that describes the connection `entry`. `command` is the name of its most recent command.
 pub fn render(entry: &ClientEntry, settings: &SessionSettings, command: &str, now: MonoMicros) -> Vec<u8> {
     let mut line = Vec::new();
     write(&mut line, entry, settings, command, now);
     line
 }
 
-/// Appends the line of `entry`, without a line break. Fields that apply only to Redis are 0.
+/// Appends the line that describes the connection `entry` to `out`, without a line break. Fields that apply
+/// only to Redis are 0.
 pub fn write(
     out: &mut Vec<u8>,
     entry: &ClientEntry,
@@ -39,7 +40,7 @@ pub fn write(
         *entry.buffers.lock();
     let queued_bytes = settings.multi.map_or(0, |multi| multi.bytes);
     let events = if unsent_bytes > 0 { "rw" } else { "r" };
-    // Writing to a vector cannot fail; one expression keeps the order of the fields visible.
+    // Writing to a vector cannot fail, so the writes are chained and their result is ignored.
     let _infallible = write!(out, "id={id} addr={address} laddr={local_address} fd={descriptor} name=")
         .and_then(|()| out.write_all(&settings.name))
         .and_then(|()| {
@@ -59,7 +60,7 @@ pub fn write(
         .and_then(|()| out.write_all(&settings.library_version));
 }
 
-/// The letters of `flags=`: `O` monitor, `P` subscriber, `x` in MULTI, `b` blocked, `r` read-only, `e`
+/// The letters of `flags=`: `O` monitor, `P` subscriber, `x` in `MULTI`, `b` blocked, `r` read-only, `e`
 /// no-evict, `T` no-touch, `t` tracking, `B` broadcast tracking, `R` the tracking redirect target has
 /// disconnected, `N` none of these.
 fn flags(settings: &SessionSettings, entry: &ClientEntry) -> String {

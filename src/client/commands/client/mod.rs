@@ -26,7 +26,7 @@ pub fn id(settings: &SessionSettings) -> Reply {
     number(settings.id)
 }
 
-/// `CLIENT GETNAME`: null when unset.
+/// `CLIENT GETNAME`: returns the connection's name, or null if it has none.
 pub fn getname(settings: &SessionSettings) -> Reply {
     if settings.name.is_empty() { Reply::Null } else { Reply::bulk(settings.name.as_slice()) }
 }
@@ -123,7 +123,8 @@ pub fn kill(
     }
 }
 
-/// Closes a connection: the caller's own after its reply has been sent, any other immediately.
+/// Closes the connection `entry`. If it is the connection that sent `CLIENT KILL`, it is closed after the
+/// reply has been sent. Any other connection is closed immediately.
 fn close_connection(settings: &mut SessionSettings, entry: &ClientEntry) {
     if entry.id == settings.id {
         settings.close_after_reply = true;
@@ -132,8 +133,8 @@ fn close_connection(settings: &mut SessionSettings, entry: &ClientEntry) {
     }
 }
 
-/// `CLIENT REPLY ON|OFF|SKIP`. Only `ON` gets a reply. The session suppresses the reply to the other two,
-/// because the mode is no longer [`ReplyMode::On`] when it would be written.
+/// `CLIENT REPLY ON|OFF|SKIP`. Only `ON` gets a reply. For `OFF` and `SKIP`, the session discards the `OK`
+/// that this function returns, because the reply mode is no longer [`ReplyMode::On`] by then.
 pub fn reply(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     let mode = args.arg(2);
     settings.reply_mode = match settings.reply_mode {

@@ -19,7 +19,8 @@ const BCAST_SWITCH: CommandError = CommandError::text(
     "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a \
      different mode.",
 );
-/// The limit on prefixes per client, because every changed key is compared with each prefix.
+/// The maximum number of prefixes per client. It is limited because every changed key is compared with each
+/// prefix.
 const PREFIXES_MAX: usize = 1_024;
 const TOO_MANY_PREFIXES: CommandError = CommandError::text("ERR A client can track at most 1024 prefixes");
 /// The limit on the total length of a client's prefixes.
@@ -43,13 +44,14 @@ const ONLY_OPTIN: CommandError =
 const ONLY_OPTOUT: CommandError =
     CommandError::text("ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.");
 
-/// How often `CLIENT TRACKING` checks whether this node is receiving key changes from its peers.
+/// How often `CLIENT TRACKING` checks whether this node is receiving reports of changed keys from its peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// `CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix]… [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`.
 ///
-/// Replies once the client may cache what it reads, or after `tracking-staleness-ms`, by which time the other
-/// nodes should have responded.
+/// A client may cache what it reads only while the other nodes report changed keys to this node. So
+/// `CLIENT TRACKING ON` delays its reply until those reports are arriving, but for at most
+/// `tracking-staleness-ms`, which is normally enough for the other nodes to respond.
 pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let options = TrackingOptions::parse(args.from(2))?;
     let is_on = options.is_on;
@@ -59,7 +61,7 @@ pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
         result.map(|()| cx.settings.tracking.as_ref().map(|tracking| tracking.prefixes.clone()))
     });
     let prefixes = result.transpose()?.flatten().unwrap_or_default();
-    // Wake the control plane, so that it starts requesting key changes from peers if that is now necessary.
+    // Wake the control plane, so that it asks the peers to report changed keys if that is now necessary.
     cx.node().notify_control(ControlInput::Tick);
     let timeout = Duration::from_millis(cx.node().config.load().tracking_staleness_ms);
     let started_at = Instant::now();
@@ -70,8 +72,9 @@ pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
         cx.shared().tracking_table.lock().set_prefixes(cx.handle(), prefixes);
         let session = &mut *connection.session.borrow_mut();
         if let Some(tracking) = session.settings.tracking.as_mut().filter(|_| cx.transaction().is_some()) {
-            // The current EXEC runs alone on its connection, and its reply is the first that the client may
-            // cache.
+            // Tracking was enabled within an `EXEC`, so the reply of that `EXEC` is the first that the client
+            // may cache. No other command of a connection starts while an `EXEC` runs, so the `EXEC` has the
+            // most recent sequence number.
             tracking.last_cached_sequence = Some(session.pipeline.next_sequence().wrapping_sub(1));
         }
     }
@@ -138,8 +141,9 @@ impl TrackingOptions {
         Ok(options)
     }
 
-    /// Validates the new prefixes, and merges them with those of the client's previous tracking state,
-    /// `before`.
+    /// Validates the new prefixes, and merges them with the prefixes in `before`, the client's previous
+    /// tracking state. `BCAST` without a prefix adds the empty prefix, which matches every key. So a client
+    /// is in broadcast mode exactly if it has prefixes.
     fn prefixes(&self, before: Option<&ClientTracking>) -> Result<Vec<Vec<u8>>, CommandError> {
         let existing = before.map_or(&[][..], |tracking| &tracking.prefixes);
         match () {
@@ -172,6 +176,8 @@ impl TrackingOptions {
         Ok(all)
     }
 
+    /// Turns tracking on or off in `settings`. A tracking connection holds a clone of `trackers`, whose
+    /// reference count tells the node whether any client uses tracking.
     fn apply(
         self,
         settings: &mut SessionSettings,

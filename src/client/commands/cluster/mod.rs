@@ -1,5 +1,5 @@
 //! The `CLUSTER` subcommands, which describe the cluster to Redis Cluster clients. Every node appears as a
-//! master, no slot appears to migrate, and no node ever replies with MOVED.
+//! master, no slot appears to migrate, and no node ever replies with `MOVED`.
 
 pub mod render;
 pub mod view;
@@ -41,7 +41,8 @@ pub fn shards(cx: &ImmediateContext<'_>) -> Reply {
     render::shards(&view(cx))
 }
 
-/// `CLUSTER MYID`, and `MYSHARDID`: each node is a shard of its own.
+/// `CLUSTER MYID` and `CLUSTER MYSHARDID`. Both return the node ID, because each node is advertised as a
+/// separate shard.
 pub fn myid(cx: &ImmediateContext<'_>) -> Reply {
     Reply::text(cx.node.id.to_string())
 }
@@ -51,7 +52,8 @@ pub fn keyslot(args: Args<'_>) -> Reply {
     Reply::Integer(slot_of(args.arg(2)).into())
 }
 
-/// `CLUSTER LINKS`: one entry for each live peer, which summarizes the links of all workers to that peer.
+/// `CLUSTER LINKS`: returns one entry for each live peer. The entry summarizes the links of all workers to
+/// that peer.
 pub fn links(cx: &ImmediateContext<'_>) -> Reply {
     let link = |(id, queued): (NodeId, usize)| {
         Reply::map([
@@ -69,15 +71,16 @@ pub fn links(cx: &ImmediateContext<'_>) -> Reply {
     )
 }
 
-/// `CLUSTER COUNT-FAILURE-REPORTS id`: 1 if this node considers that node down, and 0 otherwise. Other nodes'
-/// reports are not collected.
+/// `CLUSTER COUNT-FAILURE-REPORTS id`: 1 if this node considers the node `id` down, and 0 otherwise. Unlike
+/// in Redis, failure reports from other nodes are not collected.
 pub fn count_failure_reports(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     let view = view(cx);
     let node = find_node(&view, args.arg(2))?;
     Ok(Reply::Integer(i64::from(!node.is_up)))
 }
 
-/// `CLUSTER REPLICAS id`: always empty, because no node is a replica of another node.
+/// `CLUSTER REPLICAS id`: always empty, because Gyre has no replicas in Redis's sense: no node mirrors
+/// another node.
 pub fn replicas(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     find_node(&view(cx), args.arg(2))?;
     Ok(Reply::Array(Vec::new()))
@@ -91,18 +94,20 @@ fn find_node<'v>(view: &'v AdvertisedCluster, id: &[u8]) -> Result<&'v Advertise
         .ok_or_else(|| text_error(format!("ERR Unknown node {}", printable(id))))
 }
 
-/// The inputs from which a view was built.
+/// The inputs from which a view (an [`AdvertisedCluster`]) was built. The ring and the topology are compared
+/// by their addresses in memory.
 #[derive(PartialEq)]
 struct ViewCacheKey {
     ring: *const Ring,
     topology: *const Option<Topology>,
+    /// For each current member, whether it is up.
     up: Vec<bool>,
     /// Whether the view is for clients that use TLS.
     uses_tls: bool,
 }
 
-/// A cached view. It keeps its ring and topology alive, so that the pointers in `cache_key` cannot be reused
-/// for others.
+/// A cached view. It keeps its ring and topology alive, so that no newer ring or topology can be allocated at
+/// the addresses in `cache_key` and be mistaken for the old one.
 struct CachedView {
     cache_key: ViewCacheKey,
     _pinned: (Arc<Ring>, Arc<Option<Topology>>),
@@ -110,7 +115,8 @@ struct CachedView {
 }
 
 thread_local! {
-    /// The latest view on this worker: clients refresh far more often than the cluster changes.
+    /// The latest view that this worker has built. It is cached because clients request the slot assignment
+    /// far more often than the cluster changes.
     static LATEST: RefCell<Option<CachedView>> = const { RefCell::new(None) };
 }
 
@@ -133,7 +139,8 @@ pub fn view(cx: &ImmediateContext<'_>) -> Rc<AdvertisedCluster> {
             advertised_nodes(&members, &cache_key)
         };
         let view = Rc::new(AdvertisedCluster::build(nodes, cx.node.id, &ring, epoch));
-        // Before bootstrap, the view depends on the connection, so it is not cached.
+        // Before bootstrap, the view contains the address that this particular client connected to, so it is
+        // not cached.
         *latest = topology.is_some().then(|| {
             let pinned = (Arc::clone(&ring), Arc::clone(&topology));
             CachedView { cache_key, _pinned: pinned, view: Rc::clone(&view) }
@@ -164,8 +171,8 @@ fn advertised_nodes(members: &[&Member], cache_key: &ViewCacheKey) -> Vec<Advert
     members.iter().zip(&cache_key.up).map(advertise).collect()
 }
 
-/// This node before bootstrap. Unless `announce-host` is set, it advertises the address that the client
-/// connected to.
+/// Describes this node before bootstrap, when there is no list of members yet. Unless `announce-host` is set,
+/// the advertised host is the address that the client connected to.
 fn standalone_node(cx: &ImmediateContext<'_>) -> AdvertisedNode {
     let config = cx.node.config.load();
     let tls_port = config.announce_tls_port.unwrap_or(config.tls_port);

@@ -51,7 +51,7 @@ pub fn slots(view: &AdvertisedCluster) -> Reply {
     Reply::Array(view.ranges.iter().filter_map(entry).collect())
 }
 
-/// `CLUSTER SHARDS`: each node is a shard of its own.
+/// `CLUSTER SHARDS`: lists each node as a separate shard.
 pub fn shards(view: &AdvertisedCluster) -> Reply {
     let shard = |node: &AdvertisedNode| {
         let slots = node.ranges.iter().flat_map(|(first, last)| [first, last]);
@@ -77,10 +77,10 @@ fn shard_node(node: &AdvertisedNode) -> Reply {
     Reply::map(fields.into_iter().chain(tls_port))
 }
 
-/// `CLUSTER INFO`. A slot with a live majority counts as `ok`, one with fewer live replicas as `pfail` (it
-/// can be served at ONE), and one without any as `fail`. The state is `fail` if some slot has no live
-/// majority, or if `is_ready` is false. A node is ready once it has compared its clock with its peers and
-/// loaded the ACL users.
+/// `CLUSTER INFO`. A slot counts as `ok` if a majority of its replicas is up, as `pfail` if only a minority
+/// is up (it can still be served at ONE), and as `fail` if none is up. The state is `fail` if some slot has
+/// no live majority, or if `is_ready` is false. A node is ready once it has compared its clock with its
+/// peers' clocks and loaded the ACL users.
 pub fn info(view: &AdvertisedCluster, is_ready: bool) -> Reply {
     let health = view.health;
     let serving = view.nodes.iter().filter(|node| !node.ranges.is_empty()).count();

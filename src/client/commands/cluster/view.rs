@@ -12,11 +12,11 @@ use gyre_storage::{SLOTS, Slot};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdvertisedNode {
     pub id: NodeId,
-    /// The host that clients dial; never empty.
+    /// The host that clients connect to; never empty.
     pub host: String,
     /// The client port to advertise: the TLS port if the requesting client uses TLS.
     pub port: u16,
-    /// The client port for TLS; 0 = none.
+    /// The client port for TLS, or 0 if the member has none.
     pub tls_port: u16,
     pub peer_port: u16,
     /// Whether the local node considers this member up.
@@ -37,19 +37,20 @@ pub struct AdvertisedRange {
 /// A snapshot of the cluster as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdvertisedCluster {
-    /// The members, this node among them.
+    /// All members, including this node, sorted by ID.
     pub nodes: Vec<AdvertisedNode>,
     pub myself: NodeId,
     /// All slot ranges in ascending order; empty before bootstrap.
     pub ranges: Vec<AdvertisedRange>,
     /// How many slots have a live majority, a live minority or no live replica.
     pub health: Coverage,
-    /// The epoch of the topology; 0 before there is one.
+    /// The epoch of the topology; 0 before bootstrap.
     pub epoch: u64,
 }
 
 impl AdvertisedCluster {
-    /// Builds the view of `ring`. `nodes` are its members, and their `ranges` must be empty.
+    /// Builds the view of `ring`. `nodes` are the members of the cluster. Their `ranges` must be empty,
+    /// because this function fills them in.
     pub fn build(
         mut nodes: Vec<AdvertisedNode>,
         myself: NodeId,

@@ -11,11 +11,12 @@ use crate::client::commands::gather::gather;
 use crate::client::commands::{CommandError, CommandResult};
 
 impl CommandContext {
-    /// Reads one page of the keys of database `db` at the connection's read level, between the ring position
-    /// prefixes `from` and `end` (0 to 2^32).
+    /// Reads one page of the keys of database `db` at the connection's read level, in the order of their
+    /// prefixes. A key's *prefix* is the first 32 bits of its ring position. The page covers prefixes from
+    /// `from` up to, but not including, `end`, which is at most 2^32.
     ///
-    /// `keys_max` is an approximate limit, because keys with the same position are never split across pages.
-    /// An empty page is not necessarily the last.
+    /// `keys_max` is an approximate limit, because keys with the same prefix are never split across pages. An
+    /// empty page is not necessarily the last.
     pub async fn scan(&self, db: u8, from: u64, end: u64, keys_max: usize) -> Result<KeysPage, CommandError> {
         let _permit = self.shared().scan_permits.acquire().await.expect("the semaphore is never closed");
         let outcome = self.worker.execute(|core, shell, now, tag| {
@@ -39,7 +40,8 @@ impl CommandContext {
         }
     }
 
-    /// The scan entry of a key, if it exists. Like a scan, this never reads from fallback replicas.
+    /// Reads the key `name`, whose state the scan could not determine, and returns its entry for the page if
+    /// the key exists. Like the scan itself, this read uses a strict quorum, and so never asks a fallback.
     async fn live_key(&self, db: u8, name: Vec<u8>) -> Result<Option<LiveKey>, CommandError> {
         let level = Level::strict(self.levels.read);
         let (record, now) = (
@@ -56,7 +58,7 @@ impl CommandContext {
     }
 
     /// Counts the live keys in `slots`, using one replica of each slot. The result is indexed by database
-    /// number. Databases beyond its end have no keys.
+    /// number. A database whose number is beyond the end of the vector has no keys.
     pub async fn count(&self, slots: &SlotSet) -> Result<Vec<KeyCount>, CommandError> {
         match self.worker.execute(|core, shell, now, tag| core.count(shell, now, tag, slots)).await {
             Outcome::Counted(counts) => Ok(counts),

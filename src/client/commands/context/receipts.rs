@@ -1,5 +1,5 @@
-//! Passes the [receipts](gyre_cluster::receipt) of a command's writes to its connection, where `WAIT` uses
-//! them.
+//! Passes the [receipts](gyre_cluster::receipt) of a command's writes to the client's connection, where
+//! `WAIT` uses them. A receipt states how many nodes have acknowledged a write.
 
 use std::rc::Rc;
 
@@ -29,13 +29,15 @@ impl CommandContext {
         }
     }
 
-    /// A copy of this context that discards receipts. It is for reads that the key's primary executes like
-    /// writes: if one of them times out, that must not lower the count that `WAIT` returns.
+    /// A copy of this context that discards receipts. It is for read-only commands that are sent to the key's
+    /// primary as read-modify-writes. If such a command timed out, its receipt would look like that of an
+    /// unacknowledged write, and would lower the count that `WAIT` returns.
     pub fn without_receipts(&self) -> CommandContext {
         CommandContext { connection_index: u32::MAX, effects: Rc::default(), ..self.copy() }
     }
 
-    /// Removes the receipts of a command that ran for another worker or node, to be sent with its reply.
+    /// Removes and returns the receipts of a command whose client is connected to another worker or node. The
+    /// caller sends them there together with the command's reply.
     pub fn take_receipts(&self) -> Acknowledgments {
         self.effects.acknowledgments.take()
     }

@@ -1,7 +1,9 @@
 //! The server side of `gyre backup` and `gyre restore`.
 //!
-//! Clients cannot choose paths. A checkpoint is stored in the data directory under the ID of the connection
-//! that created it. Only that connection can read it, and it is deleted when the connection closes.
+//! A backup copies a *checkpoint*, which is a consistent snapshot of the files of a node's store. Clients
+//! cannot choose where a checkpoint is created: it is stored inside the data directory, in a subdirectory
+//! named after the ID of the connection that created it. Only that connection can read the checkpoint, which
+//! is deleted when the connection closes.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -26,6 +28,7 @@ use crate::worker::node::Node;
 
 /// The subdirectory of the data directory that holds the checkpoints.
 const CHECKPOINTS_DIR: &str = "checkpoints";
+/// The maximum number of bytes of a checkpoint file in one reply.
 const CHUNK_BYTES: u64 = 1 << 20;
 /// How often to check whether the connection that owns a checkpoint is still open.
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,7 +83,8 @@ fn checkpoint(store: &Store, to: &Path) -> io::Result<Reply> {
         Ok(Reply::map([
             ("name", Reply::text(entry.file_name().to_string_lossy().into_owned())),
             ("bytes", number(metadata.len())),
-            // File names are reused when a store is recreated, so the name alone does not identify a file.
+            // The stamp (inode number and modification time) identifies the file. The name alone does not,
+            // because file names are reused when a store is recreated.
             (
                 "stamp",
                 Reply::text(format!("{}@{}.{:09}", metadata.ino(), metadata.mtime(), metadata.mtime_nsec())),
@@ -123,20 +127,22 @@ fn remove(dir: &Path) {
     }
 }
 
-/// `GYRE TOMBSTONE-CUTOFF`: the time, in Unix milliseconds, up to which this node has purged tombstones or soon
-/// will. Restoring a backup that is not newer can revive deleted keys.
+/// `GYRE TOMBSTONE-CUTOFF`: the time, in Unix milliseconds, up to which this node has purged tombstones or
+/// soon will. Restoring a backup that was taken at or before that time can bring deleted keys back.
 pub fn tombstone_cutoff(node: &Node) -> Reply {
     let grace_ms = node.config.load().tombstone_grace_seconds().saturating_mul(1_000);
-    // Also consider the actual GC watermarks, because the grace period may have been shorter in the past.
+    // Tombstones are normally kept for the grace period (`tombstone-grace`). But that setting may have been
+    // shorter in the past, so the actual GC watermarks are used if they are more recent.
     let watermarks = (0..SLOTS).map(|slot| node.store.gc_watermark(slot).hidden.millis());
     let watermark = watermarks.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);
-    // Add the time for which tombstone GC assumes that a deletion can be in flight, because a backup may have
-    // missed such a deletion.
+    // A backup may lack a deletion that was still in flight when the backup was taken. Tombstone GC assumes
+    // that a write is in flight for at most a sixth of the grace period, so add the same margin here.
     number(watermark.saturating_add(grace_ms / 6))
 }
 
-/// `GYRE RESTORE key database rows`, where `rows` is an [encoded](Record::encoded) record. Returns null if
-/// the database has been flushed since the rows were written.
+/// `GYRE RESTORE key database rows`, where `rows` is an [encoded](Record::encoded) record from a backup.
+/// Writes the rows with their original versions. Returns null and writes nothing if the database has been
+/// flushed since the rows were written.
 pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     // A restricted user could otherwise gain permissions by overwriting the key that stores the ACL users.
     if cx.restrictions().is_some() {
@@ -151,7 +157,8 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if rows.newest_version() <= node.store.flush_version(key.db) {
         return Ok(Reply::Null);
     }
-    // No later write could overwrite a row whose timestamp is too far in the future.
+    // Reject a row whose timestamp is too far in the future, because later writes would have smaller versions
+    // and could not overwrite it.
     if node.clock.observe(rows.newest_version().hlc, cx.now()).is_err() {
         return Err(CommandError::text(
             "ERR the key's timestamp is in the future according to this node's clock",

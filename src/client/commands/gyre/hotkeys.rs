@@ -16,7 +16,8 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 const COUNT_DEFAULT: i64 = 16;
 const COUNT_MAX: i64 = 128;
 
-/// `GYRE HOTKEYS [count]`: a map for each key, the hottest first.
+/// `GYRE HOTKEYS [count]`: returns a map of statistics for each key, starting with the most frequently
+/// accessed key.
 pub async fn hotkeys(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let count = if args.len() > 2 { integer(args.get(2))? } else { COUNT_DEFAULT };
     let count = usize::try_from(count.clamp(0, COUNT_MAX)).unwrap_or_default();
@@ -34,11 +35,12 @@ pub async fn hotkeys(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Array(entries.await?))
 }
 
-/// The `count` hottest keys, the hottest first, as `((database, key), (reads, writes))`. The rates are per
-/// second.
+/// The `count` hottest keys, the hottest first, as `((database, key), (reads, writes))`. `reads` and `writes`
+/// are rates per second.
 pub async fn hottest(cx: &CommandContext, count: usize) -> Vec<((u8, Vec<u8>), (u64, u64))> {
     let mut keys: HashMap<(u8, Vec<u8>), (u64, u64)> = HashMap::new();
-    // Omit internal keys, such as the ACL users. They are in databases beyond the configured number.
+    // Omit internal keys, such as the ACL users. They are stored in databases whose numbers are beyond the
+    // range that the `databases` setting allows for clients.
     let databases = cx.node().config.load().databases;
     let client_keys = cx.hot_keys().await.into_iter().filter(|hot_key| usize::from(hot_key.db) < databases);
     for HotKey { db, key, reads, writes } in client_keys {

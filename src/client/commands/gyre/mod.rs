@@ -35,8 +35,9 @@ pub fn ring(node: &Node, args: Args<'_>) -> CommandResult {
     }
 }
 
-/// `GYRE REPAIR`: starts anti-entropy between this node and its peers; with `ALL`, on all nodes; with `SLOT
-/// n`, among the replicas of one slot. `GYRE REPAIR STATUS` reports the progress.
+/// `GYRE REPAIR` starts anti-entropy between this node and its peers. `GYRE REPAIR ALL` starts it on all
+/// nodes, and `GYRE REPAIR SLOT n` starts it among the replicas of one slot. `GYRE REPAIR STATUS` reports the
+/// progress.
 pub fn repair(node: &Node, args: Args<'_>) -> CommandResult {
     let input = match (args.len(), args.arg(2)) {
         (2, _) => ControlInput::Repair,

@@ -7,8 +7,9 @@ use gyre_storage::{Hlc, UnixMillis};
 use crate::client::commands::args::number;
 use crate::worker::node::Node;
 
-/// The reply to `GYRE REPAIR STATUS`: the settings, the least recently verified slot, totals, and a map for
-/// each peer.
+/// The reply to `GYRE REPAIR STATUS`: the anti-entropy settings, the least recently verified slot, this
+/// node's cumulative counters, and a map for each peer. A slot is *verified* when anti-entropy finishes
+/// comparing it with a peer.
 pub fn reply(node: &Node) -> Reply {
     let (control, now, config) = (node.control.load(), node.now().wall, node.config.load());
     let status = &control.repair;
@@ -43,8 +44,8 @@ pub fn reply(node: &Node) -> Reply {
     ])
 }
 
-/// Seconds since the least recently verified slot was compared with a peer, or since the node started if it
-/// never was. `None` if this node shares no slot with a peer.
+/// Seconds since the least recently verified slot was compared with a peer, or the node's uptime if that slot
+/// has never been compared. `None` if this node shares no slot with a peer.
 pub fn oldest_seconds(status: &RepairStatus, now: UnixMillis, started: UnixMillis) -> Option<u64> {
     status.oldest().map(|(timestamp, _)| {
         age_seconds(timestamp, now).unwrap_or_else(|| now.0.saturating_sub(started.0) / 1_000)
@@ -56,6 +57,7 @@ fn age_seconds(timestamp: Hlc, now: UnixMillis) -> Option<u64> {
     (timestamp > Hlc::ZERO).then(|| now.0.saturating_sub(timestamp.millis()) / 1_000)
 }
 
+/// The status of anti-entropy between this node and one peer.
 fn describe_pair(node: &Node, pair: &PairStatus, now: UnixMillis) -> Reply {
     let topology = node.topology.load();
     let member = (**topology).as_ref().and_then(|topology| topology.members.get(&pair.peer));

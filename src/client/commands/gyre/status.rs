@@ -51,7 +51,7 @@ pub fn status(node: &Node) -> Reply {
     Reply::map(pairs)
 }
 
-/// The status fields that compare this node's clock with its peers, and the [`warnings`].
+/// The status fields that compare this node's clock with its peers' clocks, and the [`warnings`].
 fn clock_fields(node: &Node) -> [(&'static str, Reply); 5] {
     let control = node.control.load();
     let ahead_ms = node.clock.ahead_ms(node.now().wall);
@@ -71,7 +71,7 @@ pub fn warnings(node: &Node) -> Vec<String> {
 }
 
 fn millis(micros: i64) -> f64 {
-    // An `f64` represents microseconds exactly for almost three centuries.
+    // The cast is exact up to 2^53 microseconds, which is almost three centuries.
     micros as f64 / 1_000.0
 }
 
@@ -99,7 +99,8 @@ pub fn ring(node: &Node) -> Reply {
     Reply::map(pairs)
 }
 
-/// The reply to `GYRE HINTS`: the hints that this node holds for nodes that missed writes.
+/// The reply to `GYRE HINTS`: statistics on the hints that this node holds, in total and for each *target*,
+/// which is a node that has missed writes.
 pub fn hints(node: &Node) -> Reply {
     let (counts, now) = (node.store.hint_counts(), node.now().wall);
     let topology = node.topology.load();
@@ -197,7 +198,7 @@ fn describe_member(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) ->
 }
 
 /// The health that `peer` reports: "ok", "stopping", "full" if its disk is full, or "failed" if its store no
-/// longer accepts writes.
+/// longer accepts writes. `None` if no report from the peer has arrived yet.
 pub fn health_of(node: &Node, peer: NodeId) -> Option<&'static str> {
     let health = |store, otherwise| match store {
         StoreHealth::Failed => "failed",
@@ -212,8 +213,8 @@ pub fn health_of(node: &Node, peer: NodeId) -> Option<&'static str> {
     Some(health(peer_state.store, if peer_state.is_stopping { "stopping" } else { "ok" }))
 }
 
-/// The phi accrual suspicion level of `peer` at the last gossip round; `None` for this node, and before the
-/// peer's first heartbeat.
+/// The phi accrual suspicion level of `peer` at the last gossip round; `None` if `peer` is this node itself,
+/// or if no heartbeat has arrived from it yet.
 pub fn phi_of(node: &Node, peer: NodeId) -> Option<f64> {
     node.control.load().peer(peer).and_then(|view| view.phi)
 }

@@ -7,15 +7,16 @@ use gyre_storage::Hlc;
 use crate::client::commands::args::number;
 use crate::worker::node::Node;
 
-/// The age of the oldest GC watermark of this node's slots, in seconds; `None` while some slot has none.
+/// The age of the oldest GC watermark of this node's slots, in seconds; `None` if one of the slots has no
+/// watermark yet.
 pub fn gc_watermark_age_seconds(node: &Node) -> Option<u64> {
     let oldest = node.control.load().gc.oldest_watermark;
     let age_ms = node.now().wall.0.saturating_sub(oldest.millis());
     (oldest > Hlc::ZERO).then_some(age_ms / 1_000)
 }
 
-/// The age of the GC watermark, the nodes that block tombstone GC, the keys purged since the start, and the
-/// grace period.
+/// The age of the oldest GC watermark, the nodes that block tombstone GC, the number of deleted keys whose
+/// tombstones this node has purged since it started, and the grace period (`tombstone-grace`).
 pub fn status_fields(node: &Node) -> [(&'static str, Reply); 4] {
     let control = node.control.load();
     let status = &control.gc;

@@ -69,8 +69,8 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
     })
 }
 
-/// Forces the cluster to continue without the lost `members`, when too few owners remain for a Paxos
-/// majority.
+/// Forces the cluster to continue without `members`, which are permanently lost. This is for the case that
+/// the remaining owners are not a majority, and so cannot decide a normal ring transition by Paxos.
 fn recover(node: &Node, members: &[&[u8]]) -> CommandResult {
     update_topology(node, |topology, version| {
         let mut lost = BTreeSet::new();
@@ -116,8 +116,8 @@ fn set(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandResult {
     })
 }
 
-/// Applies `update` to the topology. If `update` returns an error, nothing changes and the client receives
-/// that error.
+/// Applies `update` to the topology, and passes it a new version with which to mark its changes. If `update`
+/// returns an error, nothing changes and the client receives that error.
 fn update_topology(
     node: &Node,
     update: impl FnOnce(&mut Topology, Version) -> Result<(), String>,
@@ -141,7 +141,8 @@ fn update_topology(
     }
 }
 
-/// Finds the member whose ID begins with `name`, or whose address is `name`.
+/// Finds the member whose client or peer address is `name`, or whose ID begins with `name`. An ID prefix must
+/// have at least four digits.
 fn find_member<'a>(topology: &'a Topology, name: &[u8]) -> Result<&'a Member, String> {
     let name = String::from_utf8_lossy(name);
     let is_named = |member: &&Member| {
@@ -161,6 +162,8 @@ fn parse_number<T: std::str::FromStr>(arg: &[u8]) -> Option<T> {
 }
 
 /// A one-line description of the current ring transition: its step, its progress, and what it is waiting for.
+/// If no transition is in progress, returns the reason why a requested one cannot start, if there is such a
+/// reason.
 pub fn describe_transition(node: &Node) -> Option<String> {
     let (topology, control) = (node.topology.load(), node.control.load());
     let topology = (**topology).as_ref()?;
@@ -176,7 +179,7 @@ pub fn describe_transition(node: &Node) -> Option<String> {
     Some(format!("{}: {percent} %, {bytes} copied{remaining}{waiting}", step.name()))
 }
 
-/// The progress that node `id` has reported for the transition step `epoch`.
+/// The progress that node `id` has reported for the transition step whose sequence number is `epoch`.
 pub fn progress(node: &Node, control: &ControlStatus, epoch: u64, id: NodeId) -> TransitionProgress {
     let reported =
         control.peer(id).and_then(|view| view.node_state.as_ref()).map(|peer_state| peer_state.progress);

@@ -25,14 +25,15 @@ use process::ProcessStats;
 use sections::Section;
 use text::{InfoText, format_ratio};
 
-/// How long `INFO` waits for the key counts. They are slow only just after a node has started.
+/// How long `INFO` waits for the key counts. Counting is slow only just after a node has started.
 const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// `INFO [section …]`. Only the keyspace section has to wait for other nodes.
 pub async fn info(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let sections = sections::selected(&args.from(1).collect::<Vec<_>>());
     let needs_key_counts = sections.contains(&Section::Keyspace);
-    // Many clients send INFO on connecting, so no database is listed if the counts are not available soon.
+    // Many clients send `INFO` when they connect, so it must reply quickly. If the counts do not arrive in
+    // time, the keyspace section lists no databases.
     let counts = async { if needs_key_counts { cx.count(&SlotSet::all()).await.ok() } else { None } };
     let counts = tokio::time::timeout(KEY_COUNT_TIMEOUT, counts).await.ok().flatten().unwrap_or_default();
     Ok(cx.with_immediate_context(|cx| render(cx, &sections, &counts)).unwrap_or(Reply::Null))
@@ -135,7 +136,8 @@ fn gyre(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     coordination(text, cx);
 }
 
-/// Counters since startup, summed over the coordinators of all workers.
+/// Adds the request coordination counters. Each worker has counted them since startup, and the fields are the
+/// sums over all workers.
 fn coordination(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     let all = cx.node.coordinators();
     text.field("digest_mismatches", all.iter().map(|coordinator| coordinator.digest_mismatches).sum::<u64>());
@@ -304,7 +306,8 @@ fn cluster_mode(text: &mut InfoText, config: &Config) {
     text.field("cluster_enabled", u8::from(config.client_mode == ClientMode::Cluster));
 }
 
-/// Lists only the first `databases` databases. Higher numbers are internal to Gyre.
+/// Lists only the databases whose number is less than `databases`. Gyre uses databases with higher numbers
+/// for internal keys.
 fn keyspace(text: &mut InfoText, databases: usize, counts: &[KeyCount]) {
     text.section("Keyspace");
     for (db, count) in counts.iter().enumerate().take(databases).filter(|(_, count)| count.keys > 0) {

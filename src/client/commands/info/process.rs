@@ -1,5 +1,5 @@
-//! Memory and CPU statistics of this process, from Linux's `/proc`. A value is 0 if it is missing, as on
-//! other operating systems.
+//! Memory and CPU statistics of this process, from Linux's `/proc`. A value that cannot be read is 0. On
+//! other operating systems, that applies to all values.
 
 use std::fs;
 
@@ -19,6 +19,7 @@ pub struct ProcessStats {
     pub system_millis: u64,
     /// Memory of the machine, in bytes.
     pub machine_bytes: u64,
+    /// The version of the Linux kernel.
     pub kernel: String,
 }
 

@@ -20,7 +20,8 @@ impl InfoText {
         self.put(format_args!("{name}:{value}\r\n"));
     }
 
-    /// Adds fields that are always 0, because Gyre does not have what they count.
+    /// Adds fields that are always 0, because they describe Redis features or statistics that Gyre does not
+    /// have.
     pub fn zeros(&mut self, names: &[&str]) {
         for name in names {
             self.field(name, 0);
@@ -33,7 +34,7 @@ impl InfoText {
         self.field(format_args!("{name}_human"), human_bytes(bytes));
     }
 
-    /// The text so far.
+    /// Returns the finished text.
     pub fn into_bytes(self) -> Vec<u8> {
         self.0.into_bytes()
     }

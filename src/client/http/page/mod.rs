@@ -9,12 +9,12 @@ use super::{HttpResponse, HttpSession, ok_response};
 use crate::client::commands::CommandContext;
 use crate::client::monitoring::overview;
 
-/// Forbids external resources, framing, and turning strings into markup, because key names are untrusted
-/// input.
+/// The page's Content Security Policy. It forbids loading resources from other sites, embedding the page in a
+/// frame, and turning strings into markup. The page shows key names, which are untrusted input.
 const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-/// The file at `path`, if the page has one there.
+/// The response with the page's HTML, CSS or JavaScript file; `None` if `path` names none of them.
 pub(super) fn static_file(path: &str) -> Option<HttpResponse> {
     Some(with_security_headers(match path {
         "/" => ok_response("text/html; charset=utf-8", include_str!("index.html")),

@@ -4,7 +4,7 @@ const POLL_INTERVAL_MS = 1000;
 const FETCH_TIMEOUT_MS = 10000;
 const POINTS_MAX = 120;
 const SLOTS = 16384;
-// Red and green are reserved for states.
+// Red and green are left out, because they mark bad and good health states.
 const NODE_COLORS = ["#2f6fd0", "#6fcfe8", "#b58be8", "#c9a66b", "#1c8a99", "#e89ac7", "#6b4bb8", "#8496ad"];
 const STATE_CLASSES = {
   ok: "good", active: "good", down: "bad", failed: "bad", full: "bad", unavailable: "bad", unknown: "bad",
@@ -20,7 +20,7 @@ function element(name, properties, ...children) {
   return created;
 }
 
-/** Returns a function that formats a number in the largest unit that fits. */
+/** Returns a function that formats a number in the largest of `units` that does not exceed it. */
 const unitFormatter = (units) => (value) => {
   if (value == null) return "";
   const [unit, size] = Object.entries(units).findLast(([, size]) => size === 1 || value >= size);
@@ -138,12 +138,15 @@ function show(overview) {
   }));
 }
 
-/** Fetches and renders the overview. Returns false if access is denied: further polling would prompt for a password every second. */
+/**
+ * Fetches and renders the overview, and returns whether to keep polling. Polling stops if access is denied,
+ * because the browser would otherwise prompt for a password every second.
+ */
 async function refresh() {
   try {
     // The first request has no timeout, because the user may be typing a password.
     const signal = trafficHistory.length ? AbortSignal.timeout(FETCH_TIMEOUT_MS) : null;
-    // Drop any credentials from the page's URL, because fetch rejects them.
+    // Drop any credentials from the page's URL, because `fetch` rejects a URL that contains them.
     const response = await fetch(new URL("overview", location.origin + location.pathname), { signal });
     const body = await response.json();
     if (response.ok) show(body);

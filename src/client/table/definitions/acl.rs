@@ -27,7 +27,7 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Immediate(|_, args| acl::cat(args)),
         arity: -2,
         flags: flags("noscript loading stale"),
-        summary: "Show the category names that ACL rules accept, or expand one category to its commands",
+        summary: "Show the category names that ACL rules accept, or show the commands in one category",
         complexity: "O(C) for C commands in the command table",
         arguments: "[categoryname]",
         ..DEFAULTS
@@ -37,7 +37,7 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Task(|cx, args| Box::pin(acl::deluser(cx, args))),
         arity: -3,
         summary: "Delete users on all nodes, and close their connections",
-        complexity: "O(M log N) for M users given, out of N",
+        complexity: "O(M log N) for M users given and N users in the cluster",
         arguments: "username...",
         ..DEFAULTS
     },
@@ -87,7 +87,7 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "acl|log",
         handler: Handler::Immediate(|cx, args| acl::log(cx, args)),
         arity: -2,
-        summary: "Read or clear this node's record of failed logins and permission errors",
+        summary: "Read or clear this node's log of failed logins and permission errors",
         complexity: "O(M) for M entries returned",
         arguments: "[operation:<count:integer|RESET>]",
         ..DEFAULTS
@@ -102,7 +102,7 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "acl|setuser",
         handler: Handler::Task(|cx, args| Box::pin(acl::setuser(cx, args))),
         arity: -3,
-        summary: "Apply rules to a user on all nodes; an unknown name creates the user",
+        summary: "Apply rules to a user on all nodes; the user is created if it does not exist",
         complexity: "O(R) for R rules of the user",
         arguments: "username [rule...]",
         ..DEFAULTS
@@ -110,7 +110,7 @@ pub(super) const COMMANDS: &[Command] = &[
     Command {
         name: "acl|users",
         handler: Handler::Immediate(|cx, _| Ok(acl::users(cx))),
-        summary: "Name every user of the cluster",
+        summary: "List the names of the cluster's users",
         complexity: "O(N) for N users",
         ..DEFAULTS
     },

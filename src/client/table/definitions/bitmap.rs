@@ -16,7 +16,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "2.2.0",
         summary: "Write one bit, padding the string with zeros as needed, and reply with the old bit",
-        complexity: "O(B) for a string of B bytes; above 64 KiB, each update after the first rewrites only the 4 KiB chunks it touches",
+        complexity: "O(B) for a string of B bytes; the first update splits a string of more than 64 KiB into 4 KiB chunks, and later updates rewrite only the chunks that they touch",
         arguments: "key offset:integer value:integer",
         ..DEFAULTS
     },
@@ -50,7 +50,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.8.7",
-        summary: "Locate the lowest offset at which a string has a 0, or a 1",
+        summary: "Locate the lowest offset at which a string has the given bit value, 0 or 1",
         complexity: "O(B) for B bytes in the range",
         arguments: "key bit:integer [range:(start:integer [end-unit-block:(end:integer [unit:<BYTE|BIT>])])]",
         ..DEFAULTS
@@ -62,7 +62,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(2, 0, 1, "OW update"), keys(3, -1, 1, "RO access")],
         since: "2.6.0",
-        summary: "Compute AND, OR, XOR or NOT of strings, and write the outcome to the destination key",
+        summary: "Compute AND, OR, XOR or NOT of strings, and write the result to the destination key",
         complexity: "O(K * B) for K source keys, the longest of which has B bytes",
         arguments: "operation:<AND|OR|XOR|NOT> destkey:key key...",
         ..DEFAULTS
@@ -75,7 +75,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW access update variable_flags")],
         since: "3.2.0",
         summary: "Read, write or add to integers of up to 64 bits that are packed into a string",
-        complexity: "O(M) for M operations; a write also costs as much as SETBIT",
+        complexity: "O(M) for M operations; if any of them writes, add the cost of a SETBIT",
         arguments: "key [operation:<GET get-block:(encoding offset:integer)|write:([OVERFLOW overflow-block:<WRAP|SAT|FAIL>] write-operation:<SET set-block:(encoding offset:integer value:integer)|INCRBY incrby-block:(encoding offset:integer increment:integer)>)>...]",
         ..DEFAULTS
     },

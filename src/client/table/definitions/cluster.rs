@@ -21,7 +21,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "3.0.0",
-        summary: "Summarize slot coverage, member count and epoch as this node sees them",
+        summary: "Summarize slot coverage, member count and epoch according to this node",
         complexity: "O(R) for R slot ranges",
         ..DEFAULTS
     },
@@ -106,7 +106,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "3.0.0",
-        summary: "Fetch up to count key names from one slot, whichever nodes store it",
+        summary: "Fetch up to the given number of key names from one slot, even if this node does not store the slot",
         complexity: "O(M) for M keys returned",
         arguments: "slot:integer count:integer",
         ..DEFAULTS

@@ -35,7 +35,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("loading stale"),
         tips: &["nondeterministic_output_order"],
         since: "2.8.13",
-        summary: "Describe the arity, flags and key positions of the named commands, or of all",
+        summary: "Describe the arity, flags and key positions of the named commands, or of all commands",
         complexity: "O(M) for M commands returned",
         arguments: "[command-name...]",
         ..DEFAULTS
@@ -47,7 +47,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("loading stale"),
         tips: &["nondeterministic_output_order"],
         since: "7.0.0",
-        summary: "Show the summary, complexity and syntax of the named commands, or of all",
+        summary: "Show the summary, complexity and syntax of the named commands, or of all commands",
         complexity: "O(M) for M commands returned",
         arguments: "[command-name...]",
         ..DEFAULTS
@@ -59,7 +59,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("loading stale"),
         tips: &["nondeterministic_output_order"],
         since: "7.0.0",
-        summary: "Name the supported commands, optionally only those in an ACL category or matching a pattern",
+        summary: "List the names of the supported commands, optionally filtered by ACL category or by a pattern",
         complexity: "O(C) for C commands in the command table",
         arguments: "[FILTERBY filterby:<MODULE module-name|ACLCAT category|PATTERN pattern>]",
         ..DEFAULTS
@@ -70,7 +70,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("loading stale"),
         since: "2.8.13",
-        summary: "Show which arguments of a request are keys, without running it",
+        summary: "Show which arguments of a request are keys, without running the request",
         complexity: "O(A) for A arguments",
         arguments: "command [arg...]",
         ..DEFAULTS

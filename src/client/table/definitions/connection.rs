@@ -55,7 +55,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("noscript loading stale fast no_auth allow_busy"),
         since: "1.0.0",
-        summary: "Log in with a password, as the default user unless another is named",
+        summary: "Log in with a password, as the named user or else as the default user",
         complexity: "O(P) for P passwords of the user",
         arguments: "[username] password",
         ..DEFAULTS
@@ -166,7 +166,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("admin noscript loading stale"),
         since: "5.0.0",
-        summary: "End the wait of another client of this node, as if it had timed out or with an error",
+        summary: "End the blocking command of another client of this node, either with a timeout reply or with an error",
         complexity: "O(log N) for N clients of the node",
         arguments: "client-id:integer [unblock-type:<TIMEOUT|ERROR>]",
         ..DEFAULTS
@@ -231,7 +231,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 3,
         flags: flags("noscript loading stale"),
         since: "6.0.0",
-        summary: "In OPTIN or OPTOUT mode, include or exclude the keys that the following command reads",
+        summary: "In OPTIN or OPTOUT mode, choose whether the keys that the next command reads are tracked",
         arguments: "mode:<YES|NO>",
         ..DEFAULTS
     },

@@ -31,7 +31,8 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "monitor",
         handler: Handler::Task(|cx, _| Box::pin(monitor::monitor(cx))),
         arity: 1,
-        // Omits Redis's `loading` flag, which would allow any client to run this until the ACL is loaded.
+        // Unlike in Redis, MONITOR has no `loading` flag, so it is rejected until the cluster has formed.
+        // Before that, the node has not loaded the ACL users, which determine who may run the command.
         flags: flags("admin noscript stale no_multi"),
         since: "1.0.0",
         summary: "Stream the commands that clients send to any node of the cluster",
@@ -63,7 +64,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("admin loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"],
         since: "2.2.12",
-        summary: "Report how many slow commands this node has on record",
+        summary: "Report how many commands are in this node's slow log",
         ..DEFAULTS
     },
     Command {
@@ -73,7 +74,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("admin loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.2.12",
-        summary: "Discard this node's record of slow commands",
+        summary: "Discard everything in this node's slow log",
         complexity: "O(N) for N entries",
         ..DEFAULTS
     },
@@ -113,7 +114,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("admin noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:agg_sum"],
         since: "2.8.13",
-        summary: "Discard the recorded spikes of the named event types, or of all",
+        summary: "Discard the recorded spikes of the named event types, or of all event types",
         arguments: "[event...]",
         ..DEFAULTS
     },

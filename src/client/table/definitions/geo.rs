@@ -18,7 +18,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW update")],
         since: "3.2.0",
         summary: "Store named locations in a sorted set, with their coordinates encoded as scores",
-        complexity: "O(M log N) for M members given, out of N",
+        complexity: "O(M log N) for M members given and a sorted set of N members",
         arguments: "key [condition:<NX|XX>] [CH] longitude-latitude-member:(longitude:double latitude:double member)...",
         ..DEFAULTS
     },
@@ -44,7 +44,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "3.2.0",
         summary: "Encode stored locations as 11-character geohashes",
-        complexity: "O(M log N) for M members given, out of N",
+        complexity: "O(M log N) for M members given and a sorted set of N members",
         arguments: "key [member...]",
         ..DEFAULTS
     },
@@ -57,7 +57,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "3.2.0",
         summary: "Look up the coordinates of stored locations",
-        complexity: "O(M log N) for M members given, out of N",
+        complexity: "O(M log N) for M members given and a sorted set of N members",
         arguments: "key [member...]",
         ..DEFAULTS
     },
@@ -70,7 +70,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "6.2.0",
         summary: "Find the locations within a radius or rectangle around a point or a member",
-        complexity: "O(log N + M log M) for M members in the geohash cells that cover the area, out of N",
+        complexity: "O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area",
         arguments: "key from:<FROMMEMBER member|FROMLONLAT longitude-latitude:(longitude:double latitude:double)> by:<circle:(BYRADIUS radius:double unit:<M|KM|FT|MI>)|box:(BYBOX width:double height:double unit:<M|KM|FT|MI>)> [order:<ASC|DESC>] [count:(COUNT count:integer [ANY])] [WITHCOORD] [WITHDIST] [WITHHASH]",
         ..DEFAULTS
     },
@@ -98,7 +98,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         since: "3.2.0",
         summary: "Find the locations within a radius of given coordinates, and optionally store them",
-        complexity: "O(log N + M log M) for M members in the geohash cells that cover the area, out of N",
+        complexity: "O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area",
         deprecated: Some(Deprecation {
             since: "6.2.0",
             replaced_by: "`GEOSEARCH ... BYRADIUS` or `GEOSEARCHSTORE ... BYRADIUS`",
@@ -114,8 +114,8 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "3.2.10",
-        summary: "Like GEORADIUS, but without the options that store",
-        complexity: "O(log N + M log M) for M members in the geohash cells that cover the area, out of N",
+        summary: "Like GEORADIUS, but without the STORE and STOREDIST options",
+        complexity: "O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`GEOSEARCH ... BYRADIUS`" }),
         arguments: "key longitude:double latitude:double radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>]",
         ..DEFAULTS
@@ -132,7 +132,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ],
         since: "3.2.0",
         summary: "Find the locations within a radius of a stored location, and optionally store them",
-        complexity: "O(log N + M log M) for M members in the geohash cells that cover the area, out of N",
+        complexity: "O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area",
         deprecated: Some(Deprecation {
             since: "6.2.0",
             replaced_by: "`GEOSEARCH ... FROMMEMBER ... BYRADIUS`, or the same with `GEOSEARCHSTORE`",
@@ -148,8 +148,8 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "3.2.10",
-        summary: "Like GEORADIUSBYMEMBER, but without the options that store",
-        complexity: "O(log N + M log M) for M members in the geohash cells that cover the area, out of N",
+        summary: "Like GEORADIUSBYMEMBER, but without the STORE and STOREDIST options",
+        complexity: "O(log N + M log M) for a sorted set of N members, of which M are in the geohash cells that cover the area",
         deprecated: Some(Deprecation {
             since: "6.2.0",
             replaced_by: "`GEOSEARCH ... FROMMEMBER ... BYRADIUS`",

@@ -45,7 +45,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(2, 0, 1, "RO")],
         since: "1.0.0",
-        summary: "Compare the replicas of a key: state, version, digest, length and expiry on each",
+        summary: "Compare the replicas of a key: show the state, version, digest, length and expiry on each replica",
         complexity: "O(R) for R replicas",
         arguments: "key",
         ..DEFAULTS
@@ -125,7 +125,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("admin noscript no_multi"),
         since: "0.2.0",
-        summary: "Create a checkpoint of this node that lasts until the connection closes, or read part of one of its files",
+        summary: "Create a checkpoint of this node's data, kept until the connection closes, or read part of a checkpoint file",
         complexity: "O(F) for F files in the checkpoint",
         arguments: "[piece:(file:string offset:integer)]",
         ..DEFAULTS
@@ -148,7 +148,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 2,
         flags: flags("admin noscript"),
         since: "0.2.0",
-        summary: "Show the time up to which this node may have purged tombstones; an older backup can revive deleted keys",
+        summary: "Show the time up to which this node may have removed tombstones; restoring a backup from before that time can bring back deleted keys",
         complexity: "O(S) for S slots",
         ..DEFAULTS
     },
@@ -171,7 +171,8 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Task(|cx, args| Box::pin(siblings::set(cx, args))),
         arity: -4,
         // A write with a causal context needs a dot (a new entry of the dotted version vector). Only the
-        // key's primary can issue one, so this cannot be buffered in a transaction.
+        // key's primary can issue one, so the write cannot be buffered in a transaction. The flags `noscript`
+        // and `no_multi` therefore forbid the command in scripts and after MULTI.
         flags: flags("write denyoom noscript no_multi"),
         categories: categories("string"),
         keys: &[keys(1, 0, 1, "RW update")],

@@ -18,7 +18,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW update")],
         since: "2.0.0",
         summary: "Write fields of a hash, each with its own version, and report how many are new",
-        complexity: "O(M log N) for M fields given, out of N",
+        complexity: "O(M log N) for M fields given and a hash of N fields",
         arguments: "key field-value:(field value)...",
         ..DEFAULTS
     },
@@ -44,7 +44,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW update")],
         since: "2.0.0",
         summary: "Like HSET, but reply OK instead of a count",
-        complexity: "O(M log N) for M fields given, out of N",
+        complexity: "O(M log N) for M fields given and a hash of N fields",
         deprecated: Some(Deprecation { since: "4.0.0", replaced_by: "`HSET`" }),
         arguments: "key field-value:(field value)...",
         ..DEFAULTS
@@ -57,7 +57,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.0.0",
-        summary: "Look up one field; the reply is nil if it is missing",
+        summary: "Look up one field's value; the reply is nil if the field is missing",
         complexity: "O(log N) for N fields",
         arguments: "key field",
         ..DEFAULTS
@@ -71,7 +71,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.0.0",
         summary: "Look up several fields, with nil for each missing one",
-        complexity: "O(M log N) for M fields given, out of N",
+        complexity: "O(M log N) for M fields given and a hash of N fields",
         arguments: "key field...",
         ..DEFAULTS
     },
@@ -84,7 +84,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "2.0.0",
         summary: "Drop the named fields, and report how many of them existed",
-        complexity: "O(M log N) for M fields given, out of N",
+        complexity: "O(M log N) for M fields given and a hash of N fields",
         arguments: "key field...",
         ..DEFAULTS
     },
@@ -176,7 +176,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "2.0.0",
-        summary: "Add a signed integer to a field; during a network partition, the later write wins",
+        summary: "Add a signed integer to a field; if both sides of a network partition do so, only the later result is kept",
         complexity: "O(log N) for N fields",
         arguments: "key field increment:integer",
         ..DEFAULTS
@@ -189,7 +189,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "2.6.0",
-        summary: "Add a decimal number to a field; during a network partition, the later write wins",
+        summary: "Add a decimal number to a field; if both sides of a network partition do so, only the later result is kept",
         complexity: "O(log N) for N fields",
         arguments: "key field increment:double",
         ..DEFAULTS
@@ -203,7 +203,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "6.2.0",
-        summary: "Sample a hash's fields uniformly; a negative count allows repeats",
+        summary: "Pick fields of a hash uniformly at random; a negative count allows repeats",
         complexity: "O(M log N) for M fields returned, out of N",
         arguments: "key [options:(count:integer [WITHVALUES])]",
         ..DEFAULTS
@@ -217,7 +217,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.8.0",
-        summary: "Page through a hash with a cursor; a field that exists throughout appears exactly once",
+        summary: "Page through a hash with a cursor; a field that exists during the whole scan appears exactly once",
         complexity: "O(log N + M) per call, for M fields examined, out of N",
         arguments: "key cursor:integer [MATCH pattern] [COUNT count:integer]",
         ..DEFAULTS

@@ -17,7 +17,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
         since: "2.8.9",
-        summary: "Record elements in a distinct-count sketch; concurrent additions on different nodes merge",
+        summary: "Record elements in a sketch that estimates how many are distinct; concurrent additions on different nodes are merged",
         complexity: "O(M) for M elements given; a change rewrites a sketch of 12 KiB",
         arguments: "key [element...]",
         ..DEFAULTS
@@ -41,7 +41,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access insert"), keys(2, -1, 1, "RO access")],
         since: "2.8.9",
-        summary: "Fold source sketches into the destination, which then counts their union",
+        summary: "Merge source sketches into the destination sketch, which then estimates the size of their union",
         complexity: "O(K) for K keys; each call reads all 12 KiB of every sketch",
         arguments: "destkey:key [sourcekey:key...]",
         ..DEFAULTS

@@ -48,7 +48,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
         keys: &[keys(1, -1, 1, "RM delete")],
         since: "4.0.0",
-        summary: "Same as DEL; both free the space later, in the background",
+        summary: "Same as DEL, because DEL also frees the space later, in the background",
         complexity: "O(1) for one key, whatever it holds; O(K^2) for K keys, which are deleted in one transaction",
         arguments: "key...",
         ..DEFAULTS
@@ -73,7 +73,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
         since: "1.0.0",
-        summary: "Name the kind of value in a key: string, hash, list, set, zset, stream or none",
+        summary: "Report the type of a key's value: string, hash, list, set, zset, stream or none",
         arguments: "key",
         ..DEFAULTS
     },
@@ -168,7 +168,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         tips: &["request_policy:all_shards", "response_policy:special", "nondeterministic_output"],
         since: "1.0.0",
-        summary: "Pick one of the keys that follow a random position on the ring",
+        summary: "Pick a key at random, from among the first keys after a random position on the ring",
         ..DEFAULTS
     },
     Command {
@@ -179,8 +179,8 @@ pub(super) const COMMANDS: &[Command] = &[
         categories: categories("keyspace dangerous"),
         tips: &["request_policy:all_shards", "nondeterministic_output_order"],
         since: "1.0.0",
-        summary: "Search the whole cluster for key names that fit a glob, in a single reply",
-        complexity: "O(N) for N keys in the database, or in one slot if the pattern has a literal hash tag",
+        summary: "Search the whole cluster for key names that match a glob, and return them all in a single reply",
+        complexity: "O(N) for N keys in the database; if the pattern has a hash tag without wildcards, only the keys of that tag's slot count",
         arguments: "pattern",
         ..DEFAULTS
     },
@@ -208,7 +208,7 @@ pub(super) const COMMANDS: &[Command] = &[
             key_anywhere_after("STORE", "OW update"),
         ],
         since: "1.0.0",
-        summary: "Order a collection's elements numerically, alphabetically or by other keys, and optionally store them as a list",
+        summary: "Order a collection's elements numerically, alphabetically or by other keys' values, and optionally store them as a list",
         complexity: "O(N log N) for N elements, plus one read per element for BY and for each GET",
         arguments: "key [BY pattern] [LIMIT offset-count:(offset:integer count:integer)] [GET pattern...] [order:<ASC|DESC>] [ALPHA] [STORE destination:key]",
         ..DEFAULTS
@@ -235,7 +235,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(2, 0, 1, "RO")],
         since: "2.2.3",
-        summary: "Name the representation that Redis would choose for this value",
+        summary: "Report the encoding that Redis would choose for this value",
         complexity: "O(N) for a list of N elements; O(1) for other types",
         arguments: "key",
         ..DEFAULTS
@@ -285,7 +285,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["request_policy:all_shards", "response_policy:agg_min"],
         is_latency_exempt: true,
         since: "3.0.0",
-        summary: "Block until this connection's earlier writes have reached a number of nodes",
+        summary: "Block until this connection's earlier writes have reached the given number of nodes",
         arguments: "numreplicas:integer timeout:integer",
         ..DEFAULTS
     },
@@ -298,7 +298,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["request_policy:all_shards", "response_policy:agg_min"],
         is_latency_exempt: true,
         since: "7.2.0",
-        summary: "Block until this connection's earlier writes are on disk on a number of nodes",
+        summary: "Block until this connection's earlier writes are on disk on the given number of nodes",
         arguments: "numlocal:integer numreplicas:integer timeout:integer",
         ..DEFAULTS
     },

@@ -20,7 +20,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW insert")],
         since: "1.0.0",
         summary: "Insert values at the head of a list, and report its new length",
-        complexity: "O(M log N) for M elements given and a list of N",
+        complexity: "O(M log N) for M elements given and a list of N elements",
         arguments: "key element...",
         ..DEFAULTS
     },
@@ -33,7 +33,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW insert")],
         since: "1.0.0",
         summary: "Insert values at the tail of a list, and report its new length",
-        complexity: "O(M log N) for M elements given and a list of N",
+        complexity: "O(M log N) for M elements given and a list of N elements",
         arguments: "key element...",
         ..DEFAULTS
     },
@@ -46,7 +46,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW insert")],
         since: "2.2.0",
         summary: "Like LPUSH, but never create the key",
-        complexity: "O(M log N) for M elements given and a list of N",
+        complexity: "O(M log N) for M elements given and a list of N elements",
         arguments: "key element...",
         ..DEFAULTS
     },
@@ -59,7 +59,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW insert")],
         since: "2.2.0",
         summary: "Like RPUSH, but never create the key",
-        complexity: "O(M log N) for M elements given and a list of N",
+        complexity: "O(M log N) for M elements given and a list of N elements",
         arguments: "key element...",
         ..DEFAULTS
     },
@@ -71,7 +71,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "1.0.0",
-        summary: "Take one value, or up to count, off the head of a list",
+        summary: "Take one value, or up to a given number of values, off the head of a list",
         complexity: "O(M log N) for M elements removed, out of N",
         arguments: "key [count:integer]",
         ..DEFAULTS
@@ -84,7 +84,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "1.0.0",
-        summary: "Take one value, or up to count, off the tail of a list",
+        summary: "Take one value, or up to a given number of values, off the tail of a list",
         complexity: "O(M log N) for M elements removed, out of N",
         arguments: "key [count:integer]",
         ..DEFAULTS
@@ -135,7 +135,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW update")],
         since: "1.0.0",
-        summary: "Overwrite one existing position of a list",
+        summary: "Overwrite the value at an existing position of a list",
         complexity: "O(log N) for N elements",
         arguments: "key index:integer element",
         ..DEFAULTS
@@ -148,7 +148,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW insert")],
         since: "2.2.0",
-        summary: "Search a list for a pivot value, and add a new value next to its first occurrence",
+        summary: "Search a list for a pivot value, and add a new value next to the pivot's first occurrence",
         complexity: "O(N) for N elements",
         arguments: "key where:<BEFORE|AFTER> pivot element",
         ..DEFAULTS
@@ -161,7 +161,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "1.0.0",
-        summary: "Delete occurrences of a value: all, or up to count from the head or the tail",
+        summary: "Delete all occurrences of a value, or up to a given number of them, starting at the head or the tail",
         complexity: "O(N + M log N) for M elements removed, out of N",
         arguments: "key count:integer element",
         ..DEFAULTS
@@ -174,7 +174,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "1.0.0",
-        summary: "Discard everything in a list outside two positions",
+        summary: "Keep only the values between two positions of a list, and discard the rest",
         complexity: "O(M log N) for M elements removed, out of N",
         arguments: "key start:integer stop:integer",
         ..DEFAULTS
@@ -188,7 +188,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "6.0.6",
         summary: "Search a list for a value, and report where it occurs",
-        complexity: "O(N) for N elements, or for at most MAXLEN of them",
+        complexity: "O(N) for N elements; with MAXLEN, at most that many elements are examined",
         arguments: "key element [RANK rank:integer] [COUNT num-matches:integer] [MAXLEN len:integer]",
         ..DEFAULTS
     },
@@ -224,7 +224,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write movablekeys"),
         keys: &[counted_keys(1, "RW access delete")],
         since: "7.0.0",
-        summary: "Try several lists in order, and take up to count values off one end of the first that has any",
+        summary: "Find the first non-empty list among the keys, and take up to COUNT values off one of its ends",
         complexity: "O(K + M log N) for K keys and M elements removed, out of N",
         arguments: "numkeys:integer key... where:<LEFT|RIGHT> [COUNT count:integer]",
         ..DEFAULTS
@@ -238,7 +238,7 @@ pub(super) const COMMANDS: &[Command] = &[
         is_latency_exempt: true,
         is_barrier: true,
         since: "2.0.0",
-        summary: "Like LPOP on the first non-empty list; if all are empty, wait for a push through any node",
+        summary: "Like LPOP on the first non-empty list; if all are empty, wait until a client of any node pushes a value",
         complexity: "O(K + log N) for K keys and a list of N elements",
         arguments: "key... timeout:double",
         ..DEFAULTS
@@ -252,7 +252,7 @@ pub(super) const COMMANDS: &[Command] = &[
         is_latency_exempt: true,
         is_barrier: true,
         since: "2.0.0",
-        summary: "Like RPOP on the first non-empty list; if all are empty, wait for a push through any node",
+        summary: "Like RPOP on the first non-empty list; if all are empty, wait until a client of any node pushes a value",
         complexity: "O(K + log N) for K keys and a list of N elements",
         arguments: "key... timeout:double",
         ..DEFAULTS

@@ -1,7 +1,8 @@
 //! The entries of the command table, grouped by topic.
 //!
-//! Names, arity, flags, categories, tips and key positions are those of Redis 7.2, so that clients that read
-//! `COMMAND` get what they expect. See [`super::syntax`] for the notation of arguments.
+//! Names, arity, flags, ACL categories, command tips (hints for proxies and cluster clients) and key
+//! positions are those of Redis 7.2, so that clients that read `COMMAND` get what they expect. See
+//! [`super::syntax`] for the notation of arguments.
 
 mod acl;
 mod bitmap;
@@ -27,7 +28,7 @@ mod transactions;
 
 use crate::client::table::Command;
 
-/// All entries. Subcommands must directly follow their container.
+/// All entries. Subcommands must directly follow the command that they belong to.
 pub(super) const SECTIONS: [&[Command]; 21] = [
     connection::COMMANDS,
     pubsub::COMMANDS,

@@ -36,7 +36,7 @@ pub(super) const COMMANDS: &[Command] = &[
         name: "psubscribe",
         handler: Handler::Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, SubscriptionKind::Pattern))),
         since: "2.0.0",
-        summary: "Like SUBSCRIBE, for every channel whose name fits a glob",
+        summary: "Like SUBSCRIBE, for every channel whose name matches a glob",
         complexity: "O(M) for M patterns",
         arguments: "pattern...",
         ..SUBSCRIBE
@@ -58,7 +58,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: 3,
         flags: flags("pubsub loading stale fast"),
         since: "2.0.0",
-        summary: "Deliver a payload to a channel's subscribers on all nodes, and report how many there are",
+        summary: "Deliver a message to a channel's subscribers on all nodes, and report the number of subscribers",
         complexity: "O(S + P) for S subscribers of the channel and P patterns in the cluster",
         arguments: "channel message",
         ..DEFAULTS
@@ -75,7 +75,7 @@ pub(super) const COMMANDS: &[Command] = &[
         handler: Handler::Task(|cx, args| Box::pin(pubsub::channels(cx, args, SubscriptionKind::Channel))),
         arity: -2,
         since: "2.8.0",
-        summary: "Name the channels that have a subscriber on any node, optionally filtered by a glob",
+        summary: "List the channels that have a subscriber on any node, optionally filtered by a glob",
         complexity: "O(N) for N channels in the cluster",
         arguments: "[pattern]",
         ..DEFAULTS
@@ -152,7 +152,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "not_key")],
         is_barrier: true,
         since: "7.0.0",
-        summary: "Deliver a payload to the SSUBSCRIBE clients on all nodes, and report how many there are",
+        summary: "Deliver a message to a shard channel's subscribers on all nodes, and report the number of subscribers",
         complexity: "O(S) for S subscribers of the shard channel",
         arguments: "shardchannel message",
         ..DEFAULTS

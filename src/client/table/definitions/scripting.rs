@@ -17,7 +17,7 @@ pub(super) const COMMANDS: &[Command] = &[
         is_barrier: true,
         since: "2.6.0",
         summary: "Run Lua source code as one transaction, on any keys",
-        complexity: "That of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
+        complexity: "The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "script numkeys [key...] [arg...]",
         ..DEFAULTS
     },
@@ -29,8 +29,8 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[counted_keys(2, "RW access update")],
         is_barrier: true,
         since: "2.6.0",
-        summary: "Like EVAL, for a known script that is identified by its SHA-1",
-        complexity: "That of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
+        summary: "Like EVAL, but identify the script by its SHA-1; SCRIPT LOAD or EVAL must have sent it before",
+        complexity: "The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "sha1 numkeys [key...] [arg...]",
         ..DEFAULTS
     },
@@ -43,7 +43,7 @@ pub(super) const COMMANDS: &[Command] = &[
         is_barrier: true,
         since: "7.0.0",
         summary: "Like EVAL, but reject any write that the script attempts",
-        complexity: "That of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
+        complexity: "The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "script numkeys [key...] [arg...]",
         ..DEFAULTS
     },
@@ -56,7 +56,7 @@ pub(super) const COMMANDS: &[Command] = &[
         is_barrier: true,
         since: "7.0.0",
         summary: "Like EVALSHA, but reject any write that the script attempts",
-        complexity: "That of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
+        complexity: "The cost of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "sha1 numkeys [key...] [arg...]",
         ..DEFAULTS
     },
@@ -69,7 +69,7 @@ pub(super) const COMMANDS: &[Command] = &[
         is_barrier: true,
         since: "7.0.0",
         summary: "Run Lua code from a loaded library as one transaction, on any keys",
-        complexity: "That of the function and its commands, plus O(K^2) for K keys; conflicts cause retries",
+        complexity: "The cost of the function and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "function numkeys [key...] [arg...]",
         ..DEFAULTS
     },
@@ -82,7 +82,7 @@ pub(super) const COMMANDS: &[Command] = &[
         is_barrier: true,
         since: "7.0.0",
         summary: "Like FCALL, but only for functions that have the no-writes flag",
-        complexity: "That of the function and its commands, plus O(K^2) for K keys; conflicts cause retries",
+        complexity: "The cost of the function and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "function numkeys [key...] [arg...]",
         ..DEFAULTS
     },
@@ -101,7 +101,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         since: "7.0.0",
         summary: "Install a Lua library on all nodes, or replace one",
-        complexity: "O(B) for B bytes of source code, plus the time to run the library's top level",
+        complexity: "O(B) for B bytes of source code, plus the time to run the library's top-level code",
         arguments: "[REPLACE] function-code",
         ..DEFAULTS
     },
@@ -135,7 +135,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("noscript"),
         tips: &["nondeterministic_output_order"],
         since: "7.0.0",
-        summary: "Show the installed libraries and what each registers, optionally with the source code",
+        summary: "Show the installed libraries and the functions that each registers, optionally with the source code",
         complexity: "O(N) for N functions",
         arguments: "[LIBRARYNAME library-name-pattern] [WITHCODE]",
         ..DEFAULTS
@@ -196,7 +196,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["request_policy:all_shards", "response_policy:agg_logical_and"],
         since: "2.6.0",
         summary: "For each SHA-1, reply 1 if EVALSHA would find it, and 0 otherwise",
-        complexity: "O(M) for M hashes",
+        complexity: "O(M) for M SHA-1 hashes",
         arguments: "sha1...",
         ..DEFAULTS
     },

@@ -32,7 +32,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -3,
         flags: flags("admin noscript loading stale"),
         since: "2.0.0",
-        summary: "Show the settings of this node whose names fit any of the globs",
+        summary: "Show the settings of this node whose names match any of the globs",
         complexity: "O(M * S) for M patterns and S settings",
         arguments: "parameter...",
         ..DEFAULTS
@@ -79,7 +79,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["request_policy:all_shards", "response_policy:agg_sum"],
         since: "1.0.0",
         summary: "Report how many keys this database has in the whole cluster",
-        complexity: "O(N) for N nodes, which maintain their key counts in advance",
+        complexity: "O(N) for N nodes; each node keeps a count of its keys, so no keys are scanned",
         ..DEFAULTS
     },
     Command {
@@ -124,7 +124,7 @@ pub(super) const COMMANDS: &[Command] = &[
         arity: -2,
         flags: flags("admin noscript loading stale"),
         since: "1.0.0",
-        summary: "Reply with an error, because Gyre supports none of these subcommands",
+        summary: "Reply with an error, because Gyre supports no DEBUG subcommands",
         arguments: "subcommand [argument...]",
         ..DEFAULTS
     },

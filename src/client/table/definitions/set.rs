@@ -18,7 +18,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW insert")],
         since: "1.0.0",
         summary: "Put values into a set, and report how many are new",
-        complexity: "O(M log N) for M members given, out of N",
+        complexity: "O(M log N) for M members given and a set of N members",
         arguments: "key member...",
         ..DEFAULTS
     },
@@ -31,7 +31,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "1.0.0",
         summary: "Take values out of a set, and report how many were present",
-        complexity: "O(M log N) for M members given, out of N",
+        complexity: "O(M log N) for M members given and a set of N members",
         arguments: "key member...",
         ..DEFAULTS
     },
@@ -57,7 +57,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "6.2.0",
         summary: "Like SISMEMBER, for several values at once",
-        complexity: "O(M log N) for M members given, out of N",
+        complexity: "O(M log N) for M members given and a set of N members",
         arguments: "key member...",
         ..DEFAULTS
     },
@@ -96,7 +96,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "1.0.0",
-        summary: "Draw one member, or up to count, uniformly, and take them out of the set",
+        summary: "Take one member, or up to a given number of members, out of a set, chosen uniformly at random",
         complexity: "O(M log N) for M members removed, out of N",
         arguments: "key [count:integer]",
         ..DEFAULTS
@@ -110,7 +110,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.0.0",
-        summary: "Sample a set uniformly without changing it; a negative count allows repeats",
+        summary: "Pick members of a set uniformly at random, without removing them; a negative count allows repeats",
         complexity: "O(M log N) for M members returned, out of N",
         arguments: "key [count:integer]",
         ..DEFAULTS
@@ -136,7 +136,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.8.0",
-        summary: "Page through a set with a cursor; a member that exists throughout appears exactly once",
+        summary: "Page through a set with a cursor; a member that exists during the whole scan appears exactly once",
         complexity: "O(log N + M) per call, for M members examined, out of N",
         arguments: "key cursor:integer [MATCH pattern] [COUNT count:integer]",
         ..DEFAULTS
@@ -150,7 +150,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, -1, 1, "RO access")],
         since: "1.0.0",
         summary: "List the members that all of the sets have in common",
-        complexity: "O(K * M log N) for K keys, with M members in the smallest and N in the largest",
+        complexity: "O(K * M log N) for K keys, with M members in the smallest set and N in the largest",
         arguments: "key...",
         ..DEFAULTS
     },
@@ -161,7 +161,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW update"), keys(2, -1, 1, "RO access")],
         since: "1.0.0",
-        summary: "Run SINTER, and overwrite the destination key with the outcome",
+        summary: "Run SINTER, and overwrite the destination key with the result",
         complexity: "O(N log N) for N members in all keys, including the destination",
         arguments: "destination:key key...",
         ..DEFAULTS
@@ -174,7 +174,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[counted_keys(1, "RO access")],
         since: "7.0.0",
         summary: "Count the members that all of the sets have in common, up to LIMIT",
-        complexity: "O(K * M log N) for K keys, with M members in the smallest and N in the largest",
+        complexity: "O(K * M log N) for K keys, with M members in the smallest set and N in the largest",
         arguments: "numkeys:integer key... [LIMIT limit:integer]",
         ..DEFAULTS
     },
@@ -198,7 +198,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update"), keys(2, -1, 1, "RO access")],
         since: "1.0.0",
-        summary: "Run SUNION, and overwrite the destination key with the outcome",
+        summary: "Run SUNION, and overwrite the destination key with the result",
         complexity: "O(N log N) for N members in all keys, including the destination",
         arguments: "destination:key key...",
         ..DEFAULTS
@@ -223,7 +223,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update"), keys(2, -1, 1, "RO access")],
         since: "1.0.0",
-        summary: "Run SDIFF, and overwrite the destination key with the outcome",
+        summary: "Run SDIFF, and overwrite the destination key with the result",
         complexity: "O(N log N) for N members in all keys, including the destination",
         arguments: "destination:key key...",
         ..DEFAULTS

@@ -21,7 +21,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW update")],
         since: "1.2.0",
         summary: "Assign scores to members, inserting those that are new; flags make the write conditional",
-        complexity: "O(M log N) for M members given, out of N",
+        complexity: "O(M log N) for M members given and a sorted set of N members",
         arguments: "key [condition:<NX|XX>] [comparison:<GT|LT>] [CH] [INCR] score-member:(score:double member)...",
         ..DEFAULTS
     },
@@ -33,7 +33,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.2.0",
-        summary: "Add a number to one member's score; during a network partition, the later write wins",
+        summary: "Add a number to one member's score; if both sides of a network partition do so, only the later result is kept",
         complexity: "O(log N) for N members",
         arguments: "key increment:integer member",
         ..DEFAULTS
@@ -47,7 +47,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "1.2.0",
         summary: "Drop the named members, and report how many were present",
-        complexity: "O(M log N) for M members given, out of N",
+        complexity: "O(M log N) for M members given and a sorted set of N members",
         arguments: "key member...",
         ..DEFAULTS
     },
@@ -59,7 +59,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.2.0",
-        summary: "Look up one member's score; the reply is nil if it is missing",
+        summary: "Look up one member's score; the reply is nil if the member is missing",
         complexity: "O(log N) for N members",
         arguments: "key member",
         ..DEFAULTS
@@ -73,7 +73,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RO access")],
         since: "6.2.0",
         summary: "Like ZSCORE, for several members at once",
-        complexity: "O(M log N) for M members given, out of N",
+        complexity: "O(M log N) for M members given and a sorted set of N members",
         arguments: "key member...",
         ..DEFAULTS
     },
@@ -149,7 +149,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.2.0",
-        summary: "Read a slice of a sorted set, bounded by rank, score or name, in either direction",
+        summary: "Read the members between two ranks, scores or member names, in either direction",
         complexity: "O(log N + M) for M members returned, out of N",
         arguments: "key start stop [sortby:<BYSCORE|BYLEX>] [REV] [LIMIT offset-count:(offset:integer count:integer)] [WITHSCORES]",
         ..DEFAULTS
@@ -162,7 +162,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.2.0",
-        summary: "Read the slice between two ranks, counting from the highest score",
+        summary: "Read the members between two ranks, counting from the highest score",
         complexity: "O(log N + M) for M members returned, out of N",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... REV`" }),
         arguments: "key start:integer stop:integer [WITHSCORES]",
@@ -176,7 +176,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.0.5",
-        summary: "Read the slice between two scores, lowest first",
+        summary: "Read the members between two scores, lowest first",
         complexity: "O(log N + M) for M members returned, out of N",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... BYSCORE`" }),
         arguments: "key min:double max:double [WITHSCORES] [LIMIT offset-count:(offset:integer count:integer)]",
@@ -190,7 +190,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.2.0",
-        summary: "Read the slice between two scores, highest first",
+        summary: "Read the members between two scores, highest first",
         complexity: "O(log N + M) for M members returned, out of N",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... BYSCORE REV`" }),
         arguments: "key max:double min:double [WITHSCORES] [LIMIT offset-count:(offset:integer count:integer)]",
@@ -204,7 +204,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.8.9",
-        summary: "Read the slice between two names, in byte order; all scores must be equal",
+        summary: "Read the members between two member names, in byte order; all scores must be equal",
         complexity: "O(log N + M) for M members returned, out of N",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... BYLEX`" }),
         arguments: "key min max [LIMIT offset-count:(offset:integer count:integer)]",
@@ -218,7 +218,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.8.9",
-        summary: "Read the slice between two names, in reverse byte order; all scores must be equal",
+        summary: "Read the members between two member names, in reverse byte order; all scores must be equal",
         complexity: "O(log N + M) for M members returned, out of N",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... BYLEX REV`" }),
         arguments: "key max min [LIMIT offset-count:(offset:integer count:integer)]",
@@ -232,7 +232,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "2.0.0",
-        summary: "Delete the slice between two ranks, and report its size",
+        summary: "Delete the members between two ranks, and report how many there were",
         complexity: "O(M log N) for M members removed, out of N",
         arguments: "key start:integer stop:integer",
         ..DEFAULTS
@@ -245,7 +245,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "1.2.0",
-        summary: "Delete the slice between two scores, and report its size",
+        summary: "Delete the members between two scores, and report how many there were",
         complexity: "O(M log N) for M members removed, out of N",
         arguments: "key min:double max:double",
         ..DEFAULTS
@@ -258,7 +258,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "2.8.9",
-        summary: "Delete the slice between two names, and report its size; all scores must be equal",
+        summary: "Delete the members between two member names, and report how many there were; all scores must be equal",
         complexity: "O(M log N) for M members removed, out of N",
         arguments: "key min max",
         ..DEFAULTS
@@ -271,7 +271,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "5.0.0",
-        summary: "Take one member, or up to count, off the low end of a sorted set",
+        summary: "Take one member, or up to a given number of members, off the low-score end of a sorted set",
         complexity: "O(M log N) for M members removed, out of N",
         arguments: "key [count:integer]",
         ..DEFAULTS
@@ -284,7 +284,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "5.0.0",
-        summary: "Take one member, or up to count, off the high end of a sorted set",
+        summary: "Take one member, or up to a given number of members, off the high-score end of a sorted set",
         complexity: "O(M log N) for M members removed, out of N",
         arguments: "key [count:integer]",
         ..DEFAULTS
@@ -296,7 +296,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write movablekeys"),
         keys: &[counted_keys(1, "RW access delete")],
         since: "7.0.0",
-        summary: "Try several sorted sets in order, and take up to count members off one end of the first that has any",
+        summary: "Find the first non-empty sorted set among the keys, and take up to COUNT members off one of its ends",
         complexity: "O(K + M log N) for K keys and M members removed, out of N",
         arguments: "numkeys:integer key... where:<MIN|MAX> [COUNT count:integer]",
         ..DEFAULTS
@@ -310,7 +310,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "6.2.0",
-        summary: "Sample a sorted set uniformly without changing it; a negative count allows repeats",
+        summary: "Pick members of a sorted set uniformly at random, without removing them; a negative count allows repeats",
         complexity: "O(M log N) for M members returned, out of N",
         arguments: "key [options:(count:integer [WITHSCORES])]",
         ..DEFAULTS
@@ -324,7 +324,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "2.8.0",
-        summary: "Page through a sorted set with a cursor; a member that exists throughout appears exactly once",
+        summary: "Page through a sorted set with a cursor; a member that exists during the whole scan appears exactly once",
         complexity: "O(log N + M) per call, for M members examined, out of N",
         arguments: "key cursor:integer [MATCH pattern] [COUNT count:integer]",
         ..DEFAULTS
@@ -336,7 +336,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update"), keys(2, 0, 1, "RO access")],
         since: "6.2.0",
-        summary: "Run ZRANGE, and overwrite the destination key with the slice",
+        summary: "Run ZRANGE, and overwrite the destination key with the result",
         complexity: "O(log N + M log M) for N members in the source, and M members stored or overwritten",
         arguments: "dst:key src:key min max [sortby:<BYSCORE|BYLEX>] [REV] [LIMIT offset-count:(offset:integer count:integer)]",
         ..DEFAULTS
@@ -360,7 +360,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom movablekeys"),
         keys: &[keys(1, 0, 1, "OW update"), counted_keys(2, "RO access")],
         since: "2.0.0",
-        summary: "Run ZUNION, and overwrite the destination key with the outcome",
+        summary: "Run ZUNION, and overwrite the destination key with the result",
         complexity: "O(N log N) for N members in all keys, including the destination",
         arguments: "destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>]",
         ..DEFAULTS
@@ -373,7 +373,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[counted_keys(1, "RO access")],
         since: "6.2.0",
         summary: "List the members that all keys have in common, with their scores weighted and aggregated",
-        complexity: "O(K * M log N) for K keys, with M members in the smallest and N in the largest",
+        complexity: "O(K * M log N) for K keys, with M members in the smallest set and N in the largest",
         arguments: "numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>] [WITHSCORES]",
         ..DEFAULTS
     },
@@ -384,7 +384,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom movablekeys"),
         keys: &[keys(1, 0, 1, "OW update"), counted_keys(2, "RO access")],
         since: "2.0.0",
-        summary: "Run ZINTER, and overwrite the destination key with the outcome",
+        summary: "Run ZINTER, and overwrite the destination key with the result",
         complexity: "O(N log N) for N members in all keys, including the destination",
         arguments: "destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>]",
         ..DEFAULTS
@@ -397,7 +397,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[counted_keys(1, "RO access")],
         since: "7.0.0",
         summary: "Count the members that all keys have in common, up to LIMIT",
-        complexity: "O(K * M log N) for K keys, with M members in the smallest and N in the largest",
+        complexity: "O(K * M log N) for K keys, with M members in the smallest set and N in the largest",
         arguments: "numkeys:integer key... [LIMIT limit:integer]",
         ..DEFAULTS
     },
@@ -420,7 +420,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom movablekeys"),
         keys: &[keys(1, 0, 1, "OW update"), counted_keys(2, "RO access")],
         since: "6.2.0",
-        summary: "Run ZDIFF, and overwrite the destination key with the outcome",
+        summary: "Run ZDIFF, and overwrite the destination key with the result",
         complexity: "O(N log N) for N members in all keys, including the destination",
         arguments: "destination:key numkeys:integer key...",
         ..DEFAULTS
@@ -434,7 +434,7 @@ pub(super) const COMMANDS: &[Command] = &[
         is_latency_exempt: true,
         is_barrier: true,
         since: "5.0.0",
-        summary: "Like ZPOPMIN on the first non-empty key; if all are empty, wait for a write through any node",
+        summary: "Like ZPOPMIN on the first non-empty key; if all are empty, wait until a client of any node adds a member",
         complexity: "O(K + log N) for K keys and a sorted set of N members",
         arguments: "key... timeout:double",
         ..DEFAULTS
@@ -448,7 +448,7 @@ pub(super) const COMMANDS: &[Command] = &[
         is_latency_exempt: true,
         is_barrier: true,
         since: "5.0.0",
-        summary: "Like ZPOPMAX on the first non-empty key; if all are empty, wait for a write through any node",
+        summary: "Like ZPOPMAX on the first non-empty key; if all are empty, wait until a client of any node adds a member",
         complexity: "O(K + log N) for K keys and a sorted set of N members",
         arguments: "key... timeout:double",
         ..DEFAULTS

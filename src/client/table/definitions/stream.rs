@@ -21,7 +21,7 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RW update")],
         since: "5.0.0",
-        summary: "Write field-value pairs under an increasing ID, and optionally drop the oldest entries",
+        summary: "Add an entry with a higher ID than all earlier ones, and optionally drop the oldest entries",
         complexity: "O(log N) for N entries, plus O(M log N) for M entries trimmed",
         arguments: "key [NOMKSTREAM] [trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])] id field-value:(field value)...",
         ..DEFAULTS
@@ -71,7 +71,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly blocking movablekeys"),
         keys: &[first_half_after("STREAMS", 1, "RO access")],
         since: "5.0.0",
-        summary: "Read what follows a given ID in each stream, optionally waiting for new entries",
+        summary: "Read the entries after a given ID in each stream, optionally waiting for new entries",
         complexity: "O(log N + M) per stream, for M entries returned, out of N",
         arguments: "[COUNT count:integer] [BLOCK milliseconds:integer] STREAMS streams:(key... id...)",
         ..DEFAULTS
@@ -83,7 +83,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write blocking movablekeys"),
         keys: &[first_half_after("STREAMS", 4, "RO access")],
         since: "5.0.0",
-        summary: "Deliver a group's undelivered entries to one consumer, or reread those that it has not acknowledged",
+        summary: "Deliver new entries to one consumer of a group, or reread the entries that the consumer has not acknowledged",
         complexity: "O(M log N) per stream, for M entries returned, out of N; rereading adds O(P) for the group's P pending entries",
         arguments: "GROUP group-consumer:(group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] [NOACK] STREAMS streams:(key... id...)",
         ..DEFAULTS
@@ -149,8 +149,8 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(1, 0, 1, "RO access")],
         since: "5.0.0",
-        summary: "Summarize or list what a group has delivered and is still awaiting XACK for",
-        complexity: "O(log N + P) for N entries and P pending entries examined; the summary examines all of the group's",
+        summary: "Summarize or list the entries that were delivered to a group's consumers but not yet acknowledged",
+        complexity: "O(log N + P) for N entries and P pending entries examined; the summary form examines all pending entries of the group",
         arguments: "key group [filters:([IDLE min-idle-time:integer] start end count:integer [consumer])]",
         ..DEFAULTS
     },
@@ -176,7 +176,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW delete")],
         since: "6.2.0",
         summary: "Scan a group's pending entries with a cursor, and reassign the idle ones to another consumer",
-        complexity: "O(M log N) for a COUNT of M and N entries",
+        complexity: "O(M log N) for N entries, where M is the value of COUNT",
         arguments: "key group consumer min-idle-time start [COUNT count:integer] [JUSTID]",
         ..DEFAULTS
     },
@@ -219,7 +219,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(2, 0, 1, "RW delete")],
         since: "5.0.0",
         summary: "Drop a group together with its consumers and pending entries",
-        complexity: "O(P log N) for P pending entries and consumers of the group, and N entries",
+        complexity: "O(P log N) for N entries, where P is the number of the group's pending entries plus the number of its consumers",
         arguments: "key group",
         ..DEFAULTS
     },
@@ -230,7 +230,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(2, 0, 1, "RW insert")],
         since: "6.2.0",
-        summary: "Register a group member before its first read",
+        summary: "Register a consumer in a group before the consumer's first read",
         complexity: "O(log N) for N entries",
         arguments: "key group consumer",
         ..DEFAULTS
@@ -242,8 +242,8 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write"),
         keys: &[keys(2, 0, 1, "RW delete")],
         since: "5.0.0",
-        summary: "Drop a group member, and report how many pending entries were dropped with it",
-        complexity: "O(P + M log N) for P pending entries of the group, M of the consumer, and N entries",
+        summary: "Drop a consumer from a group, and report how many pending entries were dropped with the consumer",
+        complexity: "O(P + M log N) for N entries and P pending entries of the group, of which M belong to the consumer",
         arguments: "key group consumer",
         ..DEFAULTS
     },
@@ -293,8 +293,8 @@ pub(super) const COMMANDS: &[Command] = &[
         tips: &["nondeterministic_output"],
         keys: &[keys(2, 0, 1, "RO access")],
         since: "5.0.0",
-        summary: "Show the pending count and idle time of each member of a group",
-        complexity: "O(log N + P) for N entries, and P pending entries and consumers of the group",
+        summary: "Show the pending count and idle time of each consumer in a group",
+        complexity: "O(log N + P) for N entries, where P is the number of the group's pending entries plus the number of its consumers",
         arguments: "key group",
         ..DEFAULTS
     },

@@ -41,7 +41,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "OW insert")],
         since: "1.0.0",
-        summary: "Create a string, but never overwrite an existing key; reply 1 if it was written",
+        summary: "Create a string, but never overwrite an existing key; reply 1 if the string was written",
         deprecated: Some(Deprecation { since: "2.6.12", replaced_by: "`SET ... NX`" }),
         arguments: "key value",
         ..DEFAULTS
@@ -137,7 +137,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("write denyoom"),
         keys: &[keys(1, -1, 2, "OW insert")],
         since: "1.0.1",
-        summary: "Like MSET, but write nothing if any of the names is taken",
+        summary: "Like MSET, but write nothing if any of the keys already exists",
         complexity: "O(K^2) for K keys, which are written in one transaction",
         arguments: "data:(key value)...",
         ..DEFAULTS
@@ -150,7 +150,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW insert")],
         since: "2.0.0",
         summary: "Extend a string at its end, and report its new length",
-        complexity: "O(B) for a string of B bytes; above 64 KiB, each update after the first rewrites only the 4 KiB chunks it touches",
+        complexity: "O(B) for a string of B bytes; the first update splits a string of more than 64 KiB into 4 KiB chunks, and later updates rewrite only the chunks that they touch",
         arguments: "key value",
         ..DEFAULTS
     },
@@ -173,7 +173,7 @@ pub(super) const COMMANDS: &[Command] = &[
         keys: &[keys(1, 0, 1, "RW update")],
         since: "2.2.0",
         summary: "Write bytes into a string from an offset on, padding it with zeros as needed",
-        complexity: "O(B) for a string of B bytes; above 64 KiB, each update after the first rewrites only the 4 KiB chunks it touches",
+        complexity: "O(B) for a string of B bytes; the first update splits a string of more than 64 KiB into 4 KiB chunks, and later updates rewrite only the chunks that they touch",
         arguments: "key offset:integer value",
         ..DEFAULTS
     },
@@ -209,7 +209,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("readonly"),
         keys: &[keys(1, 1, 1, "RO access")],
         since: "7.0.0",
-        summary: "Compare two strings, and report the longest subsequence that they share, its length or its positions",
+        summary: "Find the longest subsequence that two strings share, and report its text, its length or its positions",
         complexity: "O(A * B) for strings of A and B bytes",
         arguments: "key1:key key2:key [LEN] [IDX] [MINMATCHLEN len:integer] [WITHMATCHLEN]",
         ..DEFAULTS

@@ -24,7 +24,7 @@ pub(super) const COMMANDS: &[Command] = &[
         flags: flags("noscript loading stale skip_slowlog"),
         since: "1.2.0",
         summary: "Commit the queued commands atomically, whichever nodes store their keys",
-        complexity: "That of the queued commands, plus O(K^2) for K keys; conflicts cause retries",
+        complexity: "The cost of the queued commands, plus O(K^2) for K keys; conflicts cause retries",
         ..DEFAULTS
     },
     Command {

@@ -2,8 +2,9 @@
 //!
 //! With `min_write_buffer_number_to_merge` above one, RocksDB loses a flush request that arrives while a
 //! flush of earlier memtables is syncing the closed log files. The running flush consumes the request
-//! (`MemTableList::PickMemtablesToFlush`) but does not write the newer memtables, which then stay until there
-//! are enough to merge. If no more writes arrive, a thread that waits for the flush blocks forever.
+//! (`MemTableList::PickMemtablesToFlush`) but does not write the newer memtables, which then stay in memory
+//! until their number reaches `min_write_buffer_number_to_merge`. If no more writes arrive, a thread that
+//! waits for the flush blocks forever.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -13,15 +14,16 @@ use rocksdb::{DB, FlushOptions, properties};
 
 use super::int_property;
 
-/// Delay before the first check for a lost flush. It doubles after each check, so that a long operation such
-/// as a compaction does not cause concurrent writes to be flushed in small pieces.
+/// Delay before the first check for a lost flush. The delay doubles after each check. During a long operation
+/// such as a compaction, concurrent writes fill new memtables, which look like a lost flush. Frequent checks
+/// would flush those memtables into many small files.
 const FIRST_CHECK_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs `work`, which waits for a flush of the row memtables, while a watchdog thread repeats any lost flush
 /// request.
 pub(super) fn with_flush_watchdog<T>(db: &DB, work: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
-        // Dropped when `work` returns or unwinds.
+        // `_running` is dropped when `work` returns or unwinds, which stops the watchdog thread.
         let (_running, finished) = mpsc::channel::<()>();
         let watch = move || {
             let mut pause = FIRST_CHECK_DELAY;
@@ -48,7 +50,7 @@ fn is_flush_lost(db: &DB) -> bool {
 fn request_flush(db: &DB) {
     let mut options = FlushOptions::default();
     options.set_wait(false);
-    // The waiting thread receives the error as well.
+    // An error can be ignored here, because the thread that waits for the flush receives it too.
     let _ = db.flush_opt(&options);
 }
 

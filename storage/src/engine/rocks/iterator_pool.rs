@@ -1,11 +1,12 @@
 //! A pool of iterators that are reused across reads.
 //!
 //! Creating an iterator allocates a child iterator for each memtable and file, which takes 2 to 3 µs.
-//! Refreshing one takes a tenth of that if no flush or compaction has happened since. So each reading thread
-//! keeps an iterator.
+//! Refreshing an existing iterator, so that it sees the latest writes, takes a tenth of that time if no flush
+//! or compaction has happened since its last use. So each reading thread keeps an iterator.
 //!
-//! A pooled iterator pins the memtables and files of its database version. [`IteratorPool::release_idle`] is
-//! called periodically and drops the iterators that were not used since the previous call.
+//! A pooled iterator keeps the memtables and files that existed at its last use from being freed. So
+//! [`IteratorPool::release_idle`] is called periodically and drops the iterators that were not used since the
+//! previous call.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use self_cell::self_cell;
 use crate::engine::Tier;
 use crate::error::StorageError;
 
-/// Size of the pool. Additional threads share entries, and create a temporary iterator when theirs is in use.
+/// Number of entries in the pool. If there are more threads, several share an entry, and a thread that finds
+/// its entry in use creates a temporary iterator.
 const POOL_SIZE: usize = 16;
 
 self_cell!(
@@ -37,7 +39,8 @@ struct PoolEntry {
     is_used: bool,
 }
 
-/// One iterator for each reading thread, over the rows of one key prefix.
+/// One iterator for each reading thread. The iterators are for reading a single key: after a seek, they
+/// return only rows with the same ring position (the first four bytes of the row key).
 pub(super) struct IteratorPool {
     entries: [Mutex<PoolEntry>; POOL_SIZE],
     tier: Tier,

@@ -1,9 +1,11 @@
-//! Detects a kind of manifest corruption that RocksDB misses.
+//! Detects a kind of corruption that RocksDB misses in its manifest, the log that lists a database's SST
+//! files.
 //!
-//! RocksDB treats a record whose length extends past the end of the file as a torn write. If only the length
-//! field is corrupt, it silently drops all later records and deletes the SST files that they name. The two
-//! cases are distinguishable: only a complete record has a prefix that matches its checksum. The layout is
-//! defined in RocksDB's `db/log_format.h`: blocks of `{ checksum u32, length u16, type u8, payload }`.
+//! RocksDB treats a manifest record whose length extends past the end of the file as a torn write. If the
+//! record is in fact complete and only its length field is corrupt, RocksDB silently drops all later records
+//! and deletes the SST files that they name. The checksum tells the two cases apart: if the record is
+//! complete, some prefix of the bytes after its length field matches the checksum. The layout is defined in
+//! RocksDB's `db/log_format.h`: blocks of `{ checksum u32, length u16, type u8, payload }`.
 
 use std::fs;
 use std::path::Path;
@@ -15,11 +17,12 @@ use crate::error::StorageError;
 const BLOCK_BYTES: usize = 32 << 10;
 static CRC32C: Crc<u32> = Crc::<u32>::new(&CRC_32_ISCSI);
 
-/// Checks the manifest of the database in `dir`. Read errors are left for RocksDB to report.
+/// Checks the manifest of the database in `dir`. If the manifest cannot be read, the check passes, and
+/// RocksDB reports the error when it opens the database.
 pub(super) fn check(dir: &Path) -> Result<(), StorageError> {
     let name = fs::read_to_string(dir.join("CURRENT")).unwrap_or_default();
     let manifest = fs::read(dir.join(name.trim())).unwrap_or_default();
-    // RocksDB detects this corruption in all blocks but the last.
+    // Check only the last block, because RocksDB detects a corrupt length in all the others.
     let mut rest = manifest.chunks(BLOCK_BYTES).next_back().unwrap_or_default();
     while let Some((&[a, b, c, d, low, high], record)) = rest.split_first_chunk() {
         match record.get(1 + usize::from(u16::from_le_bytes([low, high]))..) {
@@ -36,7 +39,8 @@ pub(super) fn check(dir: &Path) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Whether some prefix of `bytes` matches `checksum`, which is masked as in `util/crc32c.h`.
+/// Whether some prefix of `bytes` matches `checksum`, which is a CRC-32C that has been rotated and offset
+/// ("masked") as in RocksDB's `util/crc32c.h`.
 fn begins_with_record(bytes: &[u8], checksum: u32) -> bool {
     let mut digest = CRC32C.digest();
     bytes.iter().any(|byte| {

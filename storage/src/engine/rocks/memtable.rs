@@ -2,7 +2,7 @@
 
 use rocksdb::Options;
 
-/// Memtable bytes per bucket: about one bucket per small row.
+/// The memtable gets one bucket for this many bytes of its size, which is about one bucket per small row.
 const BUCKET_BYTES: usize = 256;
 
 /// Options for the memtable of `storage/memtable/rows.cc`, sized for `bytes`. The database must not allow
@@ -85,7 +85,8 @@ mod tests {
         );
     }
 
-    /// A few clustered and scattered positions, so that buckets hold zero, one or many entries.
+    /// Generates keys whose first four bytes, the ring position, are often equal or close and sometimes
+    /// random, so that buckets hold zero, one or many entries.
     fn any_key() -> impl Strategy<Value = Vec<u8>> {
         let position = prop_oneof![
             6 => Just(0x4000_0000_u32),
@@ -98,7 +99,8 @@ mod tests {
         prop_oneof![
             9 => long.prop_map(|(position, rest)| [&position.to_be_bytes(), rest.as_slice()].concat()),
             1 => prop::collection::vec(any::<u8>(), 0..4),
-            // Lengths around the point where the varint needs a second byte.
+            // Key lengths around the point at which the length prefix of a memtable entry, a varint, needs a
+            // second byte.
             1 => (0..4_u8, 114..118_usize).prop_map(|(byte, count)| [vec![0x40, 0, 0, 0], vec![byte; count]].concat()),
         ]
     }
@@ -141,8 +143,8 @@ mod tests {
     const WRITERS: u32 = 4;
     const KEYS_PER_WRITER: u32 = 50_000;
 
-    /// Half of the keys share a bucket, which becomes a skip list during concurrent reads. The others are
-    /// scattered.
+    /// The key that `writer` puts in its write `number`. Half of the keys share one bucket, so that the
+    /// memtable converts that bucket to a skip list while it is being read. The other keys are scattered.
     fn key_of(writer: u32, number: u32) -> Vec<u8> {
         let mixed = (number * WRITERS + writer).wrapping_mul(0x9e37_79b1);
         let position = if number.is_multiple_of(2) { 7 } else { mixed };
@@ -171,7 +173,7 @@ mod tests {
                 assert!(forward.is_sorted_by(|a, b| a.0 < b.0));
                 assert!(
                     forward.len() >= before.iter().sum::<u32>() as usize,
-                    "{} of {before:?}",
+                    "read {} keys, but the writers had completed {before:?} writes",
                     forward.len()
                 );
                 assert_eq!(forward, backward, "an iterator reads a consistent snapshot");
@@ -191,6 +193,6 @@ mod tests {
         expected.sort();
         expected.dedup();
         let found: Vec<_> = forward_and_backward(&db)[0].iter().map(|(key, _)| key.clone()).collect();
-        assert!(found == expected, "{} of {}", found.len(), expected.len());
+        assert!(found == expected, "found {} of {} keys", found.len(), expected.len());
     }
 }

@@ -1,15 +1,15 @@
 //! Salvage: replaces a database that has a block checksum mismatch with a copy of all readable data.
 //!
-//! RocksDB fails reads of such a block and cannot drop its file, because only a compaction drops a file, and
-//! it must read the file first. So a new database is built next to the corrupt one, which continues to serve
-//! reads and writes:
+//! RocksDB returns an error for every read of such a block. It cannot delete the block's file either, because
+//! only a compaction deletes files, and a compaction must read them first. So a new database is built next to
+//! the corrupt one, which continues to serve reads and writes:
 //!
 //! 1. Metadata records, hints and the transaction log are copied completely, or the salvage fails. All
-//!    readable rows are copied; the unreadable ranges are *gaps*. Derived data (the expiry index and the
-//!    Merkle trees) is rebuilt.
+//!    readable rows are copied; the ranges of ring positions that contain unreadable rows are called *gaps*.
+//!    Derived data (the expiry index and the Merkle trees) is rebuilt.
 //! 2. If other replicas have the rows, gaps are left empty, because the surviving rows may be older than the
-//!    lost ones. Otherwise, gaps are filled from a checkpoint from which RocksDB's repair has removed the
-//!    unreadable files.
+//!    lost ones. Otherwise, gaps are filled with those surviving rows. To read them, the salvage creates a
+//!    checkpoint of the database and runs `DB::repair` on it, which removes the unreadable files.
 //! 3. Writes made in the meantime are replayed from the write-ahead log into the copy. Reads and writes are
 //!    blocked during the final replay, and then the files are swapped ([`swap`]).
 
@@ -32,12 +32,14 @@ use crate::key::KeyRef;
 use crate::scan::PREFIX_END;
 use crate::tree::PrefixRange;
 
-/// Subdirectories of the scratch directory, for the new database and for the repaired checkpoint.
+/// The subdirectory of the scratch directory that holds the new database.
 const COPY: &str = "copy";
+/// The subdirectory of the scratch directory that holds the repaired checkpoint.
 const REPAIRED: &str = "rest";
 /// Approximate size of the batches in which entries are copied.
 const BATCH_BYTES: usize = 256 << 10;
-/// Number of log replay passes before the final, blocking one. Each pass has less to replay.
+/// Number of log replay passes before the final, blocking one. Each pass replays only the writes made during
+/// the previous one, so the final pass is short.
 const REPLAY_PASSES: usize = 3;
 
 /// The replacement for a corrupt database, while it is being built.
@@ -75,7 +77,7 @@ impl RocksEngine {
                 copy.take().map_or(Ok(()), |copy| self.install_copy(copy, final_batch))
             })
         });
-        // If this cleanup fails, the next process completes it.
+        // Errors of this cleanup are ignored, because it is repeated when the node restarts.
         if let Some(source) = weak_source.upgrade() {
             let _ = source.enable_file_deletions();
         }
@@ -145,7 +147,8 @@ impl SalvageCopy {
         self.write(&mut batch, 0)
     }
 
-    /// Copies the readable rows of `from` in `range`, with their expiry index entries. Returns the gaps.
+    /// Copies the readable rows in `range` from the database `source`, with their expiry index entries.
+    /// Returns the gaps.
     fn copy_rows(&self, from: &DB, range: PrefixRange) -> Result<Vec<PrefixRange>, StorageError> {
         let mut batch = Batch::default();
         let gaps = for_each_readable_row(from, range, |key, value| {
@@ -159,15 +162,17 @@ impl SalvageCopy {
         Ok(gaps)
     }
 
-    /// Removes the partly copied keys at the start of each gap. Otherwise a string with a missing part would
-    /// never be repaired.
+    /// Removes the keys at the first ring position of each gap, because only some of their rows may have been
+    /// copied. A long string is stored in several entries (*parts*). If its row were kept while a part is
+    /// missing, the replica would appear to be up to date, so anti-entropy would never repair the string.
     fn remove_partial_keys(&self, gaps: &[PrefixRange]) -> Result<(), StorageError> {
         let mut batch = WriteBatch::default();
         gaps.iter().for_each(|gap| batch.delete_range(start_of(gap.from), start_of(gap.from + 1)));
         self.target.write_opt(batch, &self.options).map_err(storage_error)
     }
 
-    /// Flushes the copy, so that opening it has little log to recover.
+    /// Flushes the copy's memtables, so that little of its write-ahead log must be replayed when it is
+    /// opened.
     fn flush(&self) -> Result<(), StorageError> {
         let flush = |column_family| {
             self.target.flush_cf(&family(&self.target, column_family)?).map_err(storage_error)
@@ -227,8 +232,9 @@ fn expiry_entry(row_key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     Some(entry)
 }
 
-/// Visits every readable row in `range`. Returns the gaps: ranges that cover the prefixes of all unreadable
-/// rows. Keys with the first prefix of a gap may have been visited partly.
+/// Visits every readable row in `range`. Returns the gaps: ranges that cover the position prefixes (the first
+/// four bytes of the row keys) of all unreadable rows. Of the keys at the first prefix of a gap, some rows
+/// may already have been visited.
 fn for_each_readable_row(
     db: &DB,
     range: PrefixRange,
@@ -255,14 +261,14 @@ fn for_each_readable_row(
     Ok(gaps)
 }
 
-/// The first prefix after `at` at which rows are readable again; [`PREFIX_END`] if there is none.
+/// The first position prefix after `start` at which rows are readable again; [`PREFIX_END`] if there is none.
 fn end_of_gap(db: &DB, at: u64) -> Result<u64, StorageError> {
     let is_readable = |prefix| is_intact(&rows_from(db, prefix));
     let mut width = 1;
     while at + width < PREFIX_END && !is_readable(at + width)? {
         width *= 2;
     }
-    // The gap ends within the last doubling: binary search there.
+    // The gap ends between the last two prefixes that were tried. Find its end by binary search.
     let (mut unreadable, mut end) = (at + width / 2, (at + width).min(PREFIX_END));
     while end - unreadable > 1 {
         let middle = unreadable.midpoint(end);
@@ -275,8 +281,8 @@ fn end_of_gap(db: &DB, at: u64) -> Result<u64, StorageError> {
     Ok(end)
 }
 
-/// An iterator over the rows from `prefix` on. Discard it after the first error, because later seeks may fail
-/// spuriously.
+/// An iterator over the rows from `prefix` on. Discard it after its first error, because its later seeks may
+/// fail even where the data is intact.
 fn rows_from(db: &DB, prefix: u64) -> DBRawIterator<'_> {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
@@ -286,7 +292,7 @@ fn rows_from(db: &DB, prefix: u64) -> DBRawIterator<'_> {
     rows
 }
 
-/// Whether `rows` has not hit corruption.
+/// Whether the iterator `rows` has read only intact blocks so far.
 fn is_intact(rows: &DBRawIterator<'_>) -> Result<bool, StorageError> {
     match rows.status() {
         Ok(()) => Ok(true),
@@ -299,8 +305,9 @@ fn prefix_of(row_key: &[u8]) -> u64 {
     row_key.first_chunk::<PREFIX_BYTES>().map_or(0, |prefix| u64::from(u32::from_be_bytes(*prefix)))
 }
 
-/// The boundary key: rows with `prefix` or a greater one sort at or after it, and all others before it.
+/// The engine key at which `prefix` begins: rows with `prefix` or a greater one sort at or after this key,
+/// and all other rows sort before it.
 fn start_of(prefix: u64) -> Vec<u8> {
-    // No row key begins with this many `0xff` bytes.
+    // `PREFIX_END` does not fit in four bytes. It maps to 16 bytes of `0xff`, which sort after every row key.
     u32::try_from(prefix).map_or_else(|_| vec![u8::MAX; 16], |prefix| prefix.to_be_bytes().to_vec())
 }

@@ -1,10 +1,12 @@
-//! Crash-safe replacement of a closed database's files with those of a copy: after a crash at any point, one
-//! of the two is complete.
+//! Crash-safe replacement of a closed database's files with those of a copy: after a crash at any point,
+//! either the old database or the copy is complete.
+//!
+//! The name of a subdirectory of the data directory records how far the replacement has progressed:
 //!
 //! ```text
-//! mending/   scratch directory; a later process discards it
-//! mended/    the copy is complete; the old files in the parent directory must be removed
-//! moving/    the old files are removed; these files must be moved to the parent directory
+//! mending/   the copy is still being built in this scratch directory; a restart discards it
+//! mended/    the copy is complete; the old files in the data directory must be removed
+//! moving/    the old files are gone; the copy's files must be moved to the data directory
 //! ```
 
 use std::fs::{self, File};
@@ -103,7 +105,7 @@ mod tests {
             assert_eq!(
                 files_with_content(dir.path()),
                 new.map(|name| (name.to_string(), b"new".to_vec())),
-                "{removed} {moved}"
+                "{removed} files removed, {moved} files moved"
             );
             assert!(!staging.exists());
         }

@@ -16,22 +16,24 @@ use crate::options::{Memtable, StoreOptions};
 use crate::superseded::SupersededFilter;
 
 /// Bloom filter bits per key, for a false positive rate of about 0.1%. A false positive costs a disk read for
-/// an absent key, and a read checks several files. With 10 bits, one in fifteen INCRs of a new counter read
-/// the disk.
+/// an absent key, and a read checks several files. In a measurement with 10 bits per key, one in fifteen
+/// `INCR` commands that created a counter caused a disk read.
 const BLOOM_BITS: f64 = 15.0;
 /// Memtable size for rarely written column families.
 const SMALL_MEMTABLE_BYTES: usize = 4 << 20;
-/// Maximum number of small memtables (*parts*) that make up the row write buffer. They are merged when
-/// flushed, so an insert searches a structure that fits in the CPU cache, while the SST file is as large as
-/// with a single memtable. Each part starts a new log file.
+/// The write buffer for rows is split into at most this many small memtables, which are merged when they are
+/// flushed. An insert then searches a structure that fits in the CPU cache, while the SST file is as large as
+/// with a single memtable. The cost is that RocksDB starts a new write-ahead log file for each memtable.
 const MEMTABLE_PARTS_MAX: usize = 32;
-/// Minimum size of one such part.
+/// Minimum size of each of those small memtables.
 const MEMTABLE_PART_BYTES_MIN: usize = 1 << 20;
-/// Size of the unflushed row memtables at which writes stop, in multiples of the flush size.
+/// RocksDB blocks writes when the unflushed row memtables reach this multiple of
+/// [`StoreOptions::memtable_bytes`].
 pub(super) const FLUSHES_WAITING_MAX: usize = 3;
-/// The numbers of level-0 files that trigger a compaction, a write slowdown, and a write stop. Each
-/// compaction rewrites a level as large as these files, or all of a small data set. A read checks one Bloom
-/// filter per file.
+/// The numbers of level-0 files that trigger a compaction, a write slowdown, and a write stop. More files
+/// mean fewer compactions, each of which rewrites about as much existing data as the level-0 files hold (or
+/// the whole data set, if it is smaller). But more files also slow down reads, which check one Bloom filter
+/// per file.
 const LEVEL0_FILES: [i32; 3] = [8, 24, 48];
 /// The fraction of a memtable used for its Bloom filter: about 20 bits per 100-byte row.
 const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
@@ -40,11 +42,13 @@ const MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 const DELETIONS_WINDOW: usize = 4_096;
 const DELETIONS_TRIGGER: usize = 2_048;
 const BLOCK_BYTES: usize = 8 << 10;
-/// LZ4 for level 0 and the base level, which hold small data sets and are rewritten by every compaction. Zstd
-/// for the larger levels, where data stays longer and space matters more than CPU time.
+/// LZ4 for level 0 and the base level (the level into which level 0 is compacted). These two levels hold all
+/// of a small data set, and every compaction of level 0 rewrites them. Zstd for the larger levels, where data
+/// stays longer and space matters more than CPU time.
 const COMPRESSION: [DBCompressionType; 3] =
     [DBCompressionType::Lz4, DBCompressionType::Lz4, DBCompressionType::Zstd];
-/// Interval in bytes for starting writeback of dirty pages, so that a sync does not have gigabytes to write.
+/// Each time RocksDB has written this many bytes to a file, it asks the OS to start writing them to disk, so
+/// that a later sync does not have gigabytes to write.
 const SYNC_STEP_BYTES: u64 = 1 << 20;
 /// Limits for RocksDB's info log.
 const LOG_BYTES_MAX: usize = 8 << 20;
@@ -93,18 +97,20 @@ impl Tuning {
         options
             .set_max_bytes_for_level_base(self.memtable_bytes as u64 * LEVEL0_FILES[0].unsigned_abs() as u64);
         options.set_target_file_size_base(self.memtable_bytes as u64);
-        // The position prefix (slot and 18 bits of the key's hash) has a fixed length and is nearly unique
-        // per key. So a prefix filter works like a whole-key filter, without a callback into Rust.
+        // A row key begins with its position prefix (the slot and 18 bits of the Redis key's hash), which has
+        // a fixed length and is nearly unique per Redis key. So a Bloom filter on that prefix works like a
+        // filter on the whole Redis key, whose extraction would need a callback into Rust.
         options.set_prefix_extractor(SliceTransform::create_fixed_prefix(PREFIX_BYTES));
-        // Most first accesses to a key find it absent. The filter saves them the scan of a bucket.
+        // Most reads of a key that is not in the row cache do not find it in a given memtable. The memtable's
+        // Bloom filter saves those reads the scan of a bucket.
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_RATIO);
         options.set_compaction_filter_factory(FilterFactory(self.flush_versions.clone()));
         options
     }
 
     /// The expiry index is a queue: entries are deleted at the front as fast as they are added at the back.
-    /// Every pass must skip the deleted entries until they are compacted, so files with dense deletions are
-    /// compacted early.
+    /// Every pass of the expiry sweeper must skip the deleted entries until they are compacted, so files with
+    /// a high proportion of deletions are compacted early.
     fn expiry(&self) -> Options {
         let mut options = self.rarely_written();
         options.add_compact_on_deletion_collector_factory(DELETIONS_WINDOW, DELETIONS_TRIGGER, 0.0);
@@ -148,7 +154,8 @@ fn database(options: &StoreOptions) -> Options {
     database.set_allow_concurrent_memtable_write(options.memtable == Memtable::SkipList);
     // A crash or power failure can tear only the tail of the log. Any other invalid record is corruption.
     database.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    // A rarely written column family must not pin old log files forever.
+    // A write-ahead log file is deleted only once every column family has flushed the writes in it. This
+    // limit forces a flush, so that a rarely written family does not keep old log files forever.
     database.set_max_total_wal_size(options.memtable_bytes as u64 * 6);
     database.set_bytes_per_sync(SYNC_STEP_BYTES);
     database.set_max_log_file_size(LOG_BYTES_MAX);

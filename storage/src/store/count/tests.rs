@@ -51,7 +51,8 @@ fn cached_keys_are_counted_without_reading_a_row() {
     let disk = MemoryDisk::new();
     let store = open(&disk, 8 << 20);
     let reads = disk.rows_read();
-    // Commit one key at a time: of the keys in a batch that share a cache group, only one is cached.
+    // Commit one key at a time. The row cache hashes keys into groups, and if several keys of a batch fall
+    // into the same group, it caches only one of them.
     let one = |key| key..key + 1;
     (0..3_000).for_each(|key| set(&store, one(key), 1));
     (0..2_000).for_each(|key| set(&store, one(key), 2));
@@ -64,7 +65,7 @@ fn cached_keys_are_counted_without_reading_a_row() {
     assert_eq!(disk.rows_read(), reads);
 }
 
-/// Simulation seed 1365 with three nodes.
+/// A regression test for a bug that the simulation found (seed 1365, three nodes).
 #[test]
 fn a_slot_counted_while_the_clock_was_ahead_is_counted_again() {
     let disk = MemoryDisk::new();
@@ -116,7 +117,7 @@ fn keys_newer_than_a_flush_are_still_counted() {
     set(&store, 0..100, 1);
     set(&store, 0..10, 9);
     store.set_flush_versions(&[version(5)]).unwrap();
-    // This flush leaves nothing in the other database.
+    // Flush database 1 at a version above all rows. This must not reset the counts of database 0.
     store.set_flush_versions(&[Version::ZERO, version(20)]).unwrap();
     while store.recount_step(NOW, 10).unwrap() {}
     assert_eq!(key_count(&store), 10);
@@ -183,7 +184,7 @@ fn a_reopened_store_rebuilds_its_counts_and_key_filter_incrementally() {
 fn the_key_filter_stays_incomplete_if_there_are_too_many_keys() {
     let disk = MemoryDisk::new();
     set(&open(&disk, 8 << 20), 0..500, 1);
-    // Filters of 128 words, useful for 2,048 keys, and of 16 words, useful for 256.
+    // The larger cache has a Bloom filter that can hold all 500 keys. The filter of the smaller one cannot.
     for (row_cache_bytes, is_filter_complete) in [(16 << 10, true), (2 << 10, false)] {
         let store = open(&disk, row_cache_bytes);
         while store.recount_step(NOW, 100).unwrap() {}
@@ -207,12 +208,13 @@ enum Event {
     DeleteFallbackRows {
         key: u8,
     },
-    /// Flushes at the version of `ago` writes earlier.
+    /// Flushes `db` at the version that was current `ago` events earlier.
     Flush {
         db: u8,
         ago: u64,
     },
-    /// Purges the hidden keys, then hides those that were dead `ago` writes earlier.
+    /// Runs tombstone GC: removes the keys that the previous `Purge` hid, then hides the keys that were dead
+    /// `ago` events earlier.
     Purge {
         ago: u64,
     },
@@ -221,7 +223,7 @@ enum Event {
     Wait {
         ms: u64,
     },
-    /// Requesting a count recounts the inexact slots.
+    /// Checks the key counts. As a side effect, this recounts the slots whose counts are inexact.
     Count,
 }
 

@@ -1,5 +1,5 @@
 //! Interleaves commits and hashing step by step, with a crash after every write. The Merkle tree must never
-//! miss a row.
+//! miss a row. [`crate::tree::marks`] explains segments, dirty marks and generations.
 
 use super::*;
 use crate::engine::memory::MemoryDisk;
@@ -44,6 +44,8 @@ fn check(store: &Store, steps: &[Step]) {
     }
 }
 
+/// One step of a thread. The first three belong to the commit with the given index, and the others to the
+/// hashing thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Begin(usize),
@@ -56,7 +58,8 @@ enum Step {
     Store,
 }
 
-/// The state of two commits, each with one row per segment, and of one hashing step.
+/// The state of two commits, each with one row per segment, and of the thread that rehashes the dirty
+/// segments.
 struct World<'a> {
     store: &'a Store,
     commits: Vec<(Batch, Option<PendingMarks<'a>>)>,
@@ -142,8 +145,9 @@ fn initial_disk() -> MemoryDisk {
     disk
 }
 
-/// Runs `steps` on a new disk, simulates a power failure that keeps `surviving` unsynced batches, and checks
-/// the result. Returns the number of unsynced batches, or `None` if this interleaving would block.
+/// Runs `steps` on a new disk, and checks the Merkle trees. If `surviving` is given, a power failure that
+/// keeps only that many unsynced batches precedes the check. Returns the number of unsynced batches after the
+/// steps, or `None` if this interleaving would block.
 fn run(steps: &[Step], surviving: Option<usize>) -> Option<usize> {
     let disk = initial_disk();
     let store = open(&disk);
@@ -175,7 +179,7 @@ fn no_interleaving_or_crash_makes_the_tree_miss_a_row() {
     let mut prefixes_seen = std::collections::HashSet::new();
     let position_of = |order: &[Step], step| order.iter().position(|other| *other == step);
     for order in interleavings(&[&first, &second, &hash]) {
-        // The commits are symmetric, so fix which one begins first.
+        // The commits are symmetric, so test only the orders in which commit 0 begins first.
         if position_of(&order, Step::Begin(0)) > position_of(&order, Step::Begin(1)) {
             continue;
         }
@@ -212,7 +216,7 @@ fn generation_ends_only_after_its_commits() {
         });
         std::thread::sleep(std::time::Duration::from_millis(100));
         assert!(!is_taken.load(Ordering::SeqCst));
-        // A commit of the next generation does not delay it.
+        // `take` does not wait for a commit of the next generation.
         let later = store.tree.begin(&mut store.batch());
         pending_marks.confirm_written();
         while !is_taken.load(Ordering::SeqCst) {

@@ -12,9 +12,9 @@ use crate::node::Node;
 /// The result of comparing the replicas of all keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConvergenceCounts {
-    /// Keys on which all replicas agree cell for cell.
+    /// The number of keys whose replicas all agree in every cell.
     pub equal: usize,
-    /// Keys on which they do not.
+    /// The number of keys whose replicas differ.
     pub different: usize,
 }
 
@@ -69,7 +69,8 @@ impl Checkers {
         let gc_watermark = env.gc_watermark(key.key_ref().slot());
         let mut first: Option<(usize, Record)> = None;
         for &node in &self.key(index).replicas {
-            // Replicas advance their GC watermarks at different times.
+            // Replicas advance their GC watermarks at different times, so one may still hold rows that
+            // another has already removed. Apply the same watermark to all records before comparing them.
             let record = nodes[node].stored_record(key.key_ref()).apply_gc_watermark(gc_watermark);
             match &first {
                 None => first = Some((node, record)),
@@ -85,12 +86,13 @@ impl Checkers {
 }
 
 /// Normalizes a record by dropping the cells that its register (its string value or tombstone) has
-/// permanently superseded. A replica need not have them.
+/// permanently superseded. A replica need not have such cells, so they must not count as a difference.
 pub(crate) fn normalize(record: &Record, key: KeyRef<'_>) -> Record {
     let base = record.base();
     let superseded_actors: Vec<u64> =
         record.counters().filter(|cell| cell.base < base).map(|cell| cell.actor).collect();
-    // Nor does a replica need element tombstones, or the expiry of a collection without live elements.
+    // The tombstones of elements are dropped for the same reason, and so is the expiry of a collection that
+    // has no live elements.
     let elements = record.elements().filter(|elements| elements.kind().is_some());
     let mut builder = gyre_storage::RecordBuilder::default();
     for row in record.rows(key) {

@@ -1,8 +1,9 @@
-//! Checks that a member of a set or queue stays until a client removes it, and is never resurrected
-//! (invariant 13 of `docs/simulation.md`).
+//! Checks that a member of a set or queue (a list that clients push to and pop from) stays until a client
+//! removes it, and is never resurrected afterward (invariant 13 of `docs/simulation.md`).
 //!
-//! Each member contains the unique tag of the operation that adds it, so it is added only once. As for all
-//! other key kinds, quorum overlap determines what a read must observe (`quorum.rs`).
+//! Each member contains the *tag* (the unique number) of the operation that adds it, so no member is added
+//! twice. The checker identifies a member by that tag. What a read must observe depends on which earlier
+//! operations its quorum overlaps with, as it does for all other kinds of keys (see `quorum.rs`).
 //!
 //! Only the reply of a pop identifies the member that it removed. A pop without a reply may have removed any
 //! member or none, so the number of missing members must not exceed the number of such pops.
@@ -56,15 +57,15 @@ pub(crate) struct ElementChecker {
     requested: BTreeSet<u64>,
     /// Members whose removal was requested, or that were popped.
     removal_requested: BTreeSet<u64>,
-    /// Pops with an unknown outcome.
+    /// The tags of the pops that are in progress or have an unknown outcome.
     pops_in_doubt: BTreeSet<u64>,
     /// Members that were popped at consistency levels that guarantee at-most-once delivery.
     delivered: BTreeSet<u64>,
-    /// Index `h - 1` holds the operations that at least h replicas have applied.
+    /// Index `h - 1` holds the operations that at least `h` replicas have applied.
     by_holder_count: Vec<ElementLowerBound>,
     /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: ElementLowerBound,
-    /// Operations that at least two nodes had stored when they were acknowledged.
+    /// Operations that at least two nodes had stored at the time of the acknowledgment.
     durable: ElementLowerBound,
     /// Like `durable`, minus the operations that one of the two nodes has since lost.
     on_two_nodes: ElementLowerBound,
@@ -106,14 +107,14 @@ impl ElementChecker {
         }
     }
 
-    /// The lower bound for a read of `needed` replicas.
+    /// The lower bound for a read that queries `replicas_needed` replicas.
     pub(crate) fn lower_bound(&self, replicas_needed: usize) -> ElementLowerBound {
         let index = self.by_holder_count.len().checked_sub(replicas_needed);
         index.and_then(|at| self.by_holder_count.get(at)).cloned().unwrap_or_default()
     }
 
-    /// Checks that a completed read may return `record`. If later operations may rely on the read, `holders`
-    /// replicas now hold its result.
+    /// Checks that a completed read may return `record`. `holder_count` is the number of replicas that are
+    /// now known to hold the read's result, or `None` if the read guarantees nothing to later operations.
     pub(crate) fn check_read(
         &mut self,
         operation: &Operation,
@@ -128,7 +129,7 @@ impl ElementChecker {
         Ok(())
     }
 
-    /// Records that a read-modify-write was acknowledged with `reply`, and that `holders` replicas have
+    /// Records that a read-modify-write was acknowledged with `reply`, and that `holder_count` replicas have
     /// applied it.
     pub(crate) fn record_acknowledgment(
         &mut self,
@@ -194,8 +195,8 @@ impl ElementChecker {
         self.check(&self.members(record)?, &self.acknowledged)
     }
 
-    /// Handles data loss on a replica. `records` is now the state of each replica, and `node_records` that of
-    /// every node.
+    /// Handles data loss on a replica. `replica_records` holds the key's record on each of its replicas after
+    /// the loss. `node_records` holds its record on every node of the cluster, including fallbacks.
     pub(crate) fn handle_data_loss(
         &mut self,
         records: &[Record],
@@ -217,7 +218,8 @@ impl ElementChecker {
             SurvivalGuarantee::Nothing => None,
         };
         if let Some(lower_bound) = guaranteed {
-            // The tombstone of a removed member is eventually purged.
+            // Only additions are checked. A removal may leave no trace, because tombstone GC eventually
+            // removes the member's tombstone.
             let is_present =
                 |member: &u64| node_records.iter().any(|record| has_seen(record, *member, element_ids));
             self.check_lost(lower_bound, is_present).map_err(|message| {
@@ -245,7 +247,8 @@ impl ElementChecker {
         Ok(members)
     }
 
-    /// Checks that `visible` is a valid result, given the operation's lower bound.
+    /// Checks that `visible`, the members that the operation observed, reflects every addition and removal in
+    /// the operation's lower bound.
     fn check_visible(&self, operation: &Operation, visible: &BTreeSet<u64>) -> Verdict {
         let lower_bound = operation.element_bound.as_deref();
         lower_bound
@@ -276,7 +279,8 @@ impl ElementChecker {
     }
 }
 
-/// Whether `record` derives from a state that contained `member`.
+/// Whether `record` reflects the addition of `member`: it contains the member, the member's tombstone, or a
+/// trim watermark that covers the member.
 fn has_seen(record: &Record, member: u64, element_ids: &ElementIds) -> bool {
     let elements = record.elements().zip(element_ids.get(&member));
     elements.is_some_and(|(elements, element_id)| {

@@ -1,12 +1,12 @@
 //! Checks hinted handoff: once hints are replayed, every replica has each acknowledged row, without read
 //! repair (the part of invariant 6 in `docs/simulation.md` that holds without anti-entropy).
 //!
-//! The check applies to the newest row of each key, regardless of older rows. A row is exempt if its hint may
-//! have been lost in a way that anti-entropy exists to repair:
+//! Only the newest row of each key is checked. A row is exempt from the check if its hint may have been lost
+//! in one of the following ways, which only anti-entropy can repair:
 //!
-//! - Its coordinator stopped before it could detect the unresponsive replicas.
-//! - A hint request was lost.
-//! - A hint was rejected for lack of space or expired, or a store failed.
+//! - The row's coordinator stopped before it could detect which replicas had not responded.
+//! - A request that asked another node to store the hint was lost.
+//! - The hint expired, there was no space for it, or the hint holder's store failed.
 //! - A machine lost unsynced data.
 
 use std::collections::BTreeSet;
@@ -24,11 +24,12 @@ use crate::queue::{Micros, SECOND};
 /// For this long after a row is created, its coordinator may still have to create hints for it.
 const HINT_CREATION_TIME_MAX: Micros = 10 * SECOND;
 
-/// A hint in an uncommitted batch or in a message.
+/// A hint that is not stored yet, because it is still in a message or in an uncommitted batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PendingHint {
     pub(crate) key: usize,
     pub(crate) version: Version,
+    /// The ID of the replica that has missed the row.
     pub(crate) target: u64,
 }
 
@@ -39,16 +40,17 @@ pub(crate) struct HandoffChecker {
     requested: BTreeSet<PendingHint>,
     /// Rows for which a hint was not stored.
     exempt_rows: BTreeSet<(usize, Version)>,
-    /// The node and time of each process stop.
+    /// For each time that a node's process stopped, the index of the node and the time.
     stops: Vec<(usize, Micros)>,
     /// When a machine last lost rows, or hints last expired.
     lost_at: Option<Micros>,
-    /// Whether a failing disk kept a node from deleting its fallback rows after their hint was removed.
+    /// Whether a failing disk kept a node from deleting the rows that it held as a fallback, after it had
+    /// removed the hint for them.
     has_orphaned_rows: bool,
 }
 
 impl HandoffChecker {
-    /// Records that a node has requested a hint from another node.
+    /// Records that a node has asked another node to store a hint.
     pub(crate) fn hint_requested(&mut self, hint: PendingHint) {
         self.requested.insert(hint);
     }
@@ -58,7 +60,7 @@ impl HandoffChecker {
         self.requested.remove(&hint);
     }
 
-    /// Records that a hint will not be stored.
+    /// Exempts a row from the check, because a hint for it will not be stored.
     pub(crate) fn exempt_row(&mut self, key: usize, version: Version) {
         self.exempt_rows.insert((key, version));
     }
@@ -67,7 +69,8 @@ impl HandoffChecker {
         self.stops.push((node, now));
     }
 
-    /// Records that a machine lost unsynced data or that hints expired. Earlier writes may be missing.
+    /// Records that a machine lost unsynced data or that hints expired. Replicas may then lack any write that
+    /// started before `now`.
     pub(crate) fn hints_lost(&mut self, now: Micros) {
         self.lost_at = Some(now);
     }
@@ -98,9 +101,10 @@ impl HandoffChecker {
             || self.lost_at.is_some_and(|at| at >= started_at)
     }
 
-    /// Checks that every fallback has deleted its rows together with their hints, except for cells that its
-    /// own actor continues to update. Skipped once a process has stopped, a hint has expired or a disk has
-    /// rejected a write: in those cases, tombstone GC finds the orphaned rows later.
+    /// Checks that every fallback, when it deleted a hint, also deleted the rows that it held for that hint.
+    /// A fallback may keep a record that has a counter or sibling cell of its own, because it needs that cell
+    /// to compute its next write. The check is skipped once a process has stopped, a hint has expired or a
+    /// disk has rejected a write: in those cases, tombstone GC finds the orphaned rows later.
     pub(crate) fn check_fallback_rows_deleted(&self, nodes: &[Node], ring: &Ring) -> Verdict {
         if !self.stops.is_empty() || self.lost_at.is_some() || self.has_orphaned_rows {
             return Ok(());
@@ -127,8 +131,8 @@ impl HandoffChecker {
 }
 
 impl Checkers {
-    /// Checks that every replica has the newest row of each key that hints must have delivered. Returns the
-    /// number of keys checked.
+    /// Checks that every replica has the newest row of each key, unless that row is exempt or its write was
+    /// not acknowledged. Returns the number of keys checked.
     pub(crate) fn check_hinted_handoff(
         &self,
         plan: &RunPlan,

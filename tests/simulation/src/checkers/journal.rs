@@ -1,5 +1,9 @@
 //! A journal of every row ever created. Checks that no row is fabricated or mutated, that no version is
-//! assigned twice, and that a node's versions exceed those it has previously assigned or returned.
+//! assigned twice, and that a node's versions exceed those that it has previously assigned, or returned to a
+//! client.
+//!
+//! Each operation has a unique number, its *tag*. To show who wrote a value, the operation includes a
+//! *marker* in it, which is the text `#<tag>;`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,9 +23,9 @@ use crate::random::mix;
 /// restarted clock resumes from the mark.
 const CLOCK_MARK_LEAD_MS: u64 = 400;
 
-/// No operation may write this long after its client received the outcome. The limit has two parts: a primary
-/// may start a forwarded operation until the forwarding node's deadline, which is measured on skewed clocks,
-/// and the operation may then take its full time limit.
+/// No operation may write this long after its client received the outcome. The limit allows for two delays.
+/// First, a primary may start a forwarded operation as late as the deadline that the forwarding node has set,
+/// and the clocks of the two nodes may differ. Second, the operation may then run until its own timeout.
 const LATE_WRITE_DELAY_MAX: Micros = 8 * SECOND;
 
 /// The journal entry of a row.
@@ -35,10 +39,11 @@ struct JournalEntry {
 
 #[derive(Default)]
 struct KeyRows {
-    /// By cell and version.
+    /// The entry of each row, by its cell and version.
     rows: BTreeMap<(Cell, Version), JournalEntry>,
-    /// For each operation, the lowest version of a row whose value ends with its tag. There are two such rows
-    /// if one node's CAS was not accepted and another node executed the operation instead.
+    /// For each operation, the lowest version of a row whose value ends with the operation's marker. There
+    /// are two such rows if one node's compare-and-set was not accepted, and another node executed the
+    /// operation instead.
     versions_by_tag: BTreeMap<u64, Version>,
     /// The dot (the unique ID in a dotted version vector) of the sibling that each operation wrote.
     dots: BTreeMap<u64, Dot>,
@@ -48,7 +53,7 @@ struct KeyRows {
     element_ids: BTreeMap<u64, ElementId>,
 }
 
-/// All rows, by key.
+/// The journal of all rows that were created in a run, by key.
 pub(crate) struct Journal {
     keys: Vec<KeyRows>,
     /// For each node and key, the greatest version that the node has assigned or returned since it started.
@@ -58,13 +63,13 @@ pub(crate) struct Journal {
     acknowledged: BTreeMap<(usize, usize), Version>,
     /// Whether every node has used approximately the correct time so far.
     is_time_correct: bool,
-    /// The versions reserved by in-flight RMWs, by key.
+    /// The versions that read-modify-writes in progress have reserved, each with the index of its key.
     reserved: BTreeSet<(usize, Version)>,
     violation: Option<String>,
     rows_created: u64,
     /// The flush versions, each of which acts as a tombstone for all keys.
     flush_versions: BTreeSet<Version>,
-    /// The end times of operations with an unknown outcome.
+    /// The end time of each operation with an unknown outcome, by tag.
     in_doubt: BTreeMap<u64, Micros>,
 }
 
@@ -88,8 +93,8 @@ impl Journal {
         self.in_doubt.insert(tag, now);
     }
 
-    /// Records that `node` has reserved `version` for the write, if any, that results from its current read
-    /// of `key`.
+    /// Records that `node` has started a read-modify-write of `key`, and has reserved `version` for the row
+    /// that the operation may write.
     pub(crate) fn record_reservation(&mut self, node: usize, key: KeyRef<'_>, version: Version) {
         if let Some(key) = Key::index_of(key.key).filter(|_| version.node == node_id(node).0) {
             self.check_new_version(node, key, version);
@@ -108,8 +113,9 @@ impl Journal {
         }
     }
 
-    /// Records that `node`, as coordinator, sends or stores a row: either a new row created at `now`, or a
-    /// known row for a repair. `latest_wall_ms` is the highest reading of the node's wall clock so far.
+    /// Records that `node`, as coordinator, sends or stores a row: either a new row created at `now`, or an
+    /// existing row that it resends to repair a replica. `latest_wall_ms` is the highest reading of the
+    /// node's wall clock so far.
     pub(crate) fn record_sent(&mut self, row: &Row<'_>, node: usize, latest_wall_ms: u64, now: Micros) {
         let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush(row)) else { return };
         let id = (row.cell, row.version);
@@ -135,6 +141,7 @@ impl Journal {
         self.rows_created += 1;
         let rows = &mut self.keys[key];
         rows.rows.insert(id, journal_entry(row));
+        // A patch is a row that changes several elements. Record each of them as a row of its own.
         if let (Cell::Patch, Body::Value(patch)) = (row.cell, row.body) {
             for PatchedElement { id, version, content } in
                 Patch::read(patch, row.version).expect("a sent patch is well-formed")
@@ -146,7 +153,8 @@ impl Journal {
         if let Some(tag) = writer_tag(row) {
             let lowest = rows.versions_by_tag.get(&tag).copied();
             rows.versions_by_tag.insert(tag, lowest.map_or(row.version, |lowest| lowest.min(row.version)));
-            // GETEX converts a sibling into a register.
+            // GETEX copies the value of a sibling, including its marker, into a register row. That is not an
+            // execution of the operation that wrote the sibling.
             let is_first_execution = lowest.is_none() && !rows.dots.contains_key(&tag);
             let is_late =
                 self.in_doubt.get(&tag).is_some_and(|ended_at| ended_at + LATE_WRITE_DELAY_MAX < now);
@@ -191,7 +199,8 @@ impl Journal {
         &self.keys[key].element_ids
     }
 
-    /// Records that a node stores `row`. An element that is only proposed may end up with a different ID.
+    /// Records the IDs of the elements in `row`, which a node is storing. They are not recorded when the row
+    /// is sent, because an element whose compare-and-set is rejected may get a different ID in the retry.
     pub(crate) fn record_stored(&mut self, row: &Row<'_>) {
         let (Some(key), Cell::Patch, Body::Value(patch)) = (Key::index_of(row.key.key), row.cell, row.body)
         else {
@@ -222,7 +231,8 @@ impl Journal {
         self.check_siblings(key, row);
     }
 
-    /// Checks that each sibling in a row has the value that was written, unless it has expired and was swept.
+    /// Checks that each sibling in a row has the value that was written, unless the sibling has expired and
+    /// the expiry sweeper has removed its value.
     fn check_siblings(&mut self, key: usize, row: &Row<'_>) {
         let Body::Siblings { set, .. } = row.body else { return };
         let set = SiblingSet::decode(set).expect("a sent sibling set is well-formed");
@@ -251,20 +261,22 @@ impl Journal {
         }
     }
 
-    /// Records that a node has stopped. Rows that it returned to clients need not be in its store, but its
-    /// future versions must exceed all that it has acknowledged.
+    /// Records that a node has stopped. After a restart, its new versions must still exceed those that it has
+    /// assigned and acknowledged. They need not exceed the versions that it only returned to clients, because
+    /// those rows may not be in its own store.
     pub(crate) fn record_stop(&mut self, node: usize) {
         self.known_versions.retain(|(owner, _), _| *owner != node);
         self.known_versions.extend(self.acknowledged.iter().filter(|((owner, _), _)| *owner == node));
     }
 
-    /// Records that a node has lost its unsynced data, which may include its clock mark.
+    /// Records that a node has lost its unsynced data, which may include the persisted upper bound of its
+    /// clock.
     pub(crate) fn record_clock_mark_loss(&mut self, node: usize) {
         self.known_versions.retain(|(owner, _), _| *owner != node);
         self.acknowledged.retain(|(owner, _), _| *owner != node);
     }
 
-    /// Records that a node uses a wrong time, for a reason that no node could detect.
+    /// Records that a node uses a wrong time because of a clock fault that no node could detect.
     pub(crate) fn record_clock_error(&mut self) {
         self.is_time_correct = false;
     }
@@ -279,8 +291,9 @@ impl Journal {
         self.keys[key].rows.get(&(Cell::Register, version))?.expiry_ms
     }
 
-    /// Whether the register row of `version`, or a later row, is a deletion at or below the given GC
-    /// watermark, or is a sibling row that may have been deleted.
+    /// Whether tombstone GC may have removed the key's row of `version`. That is the case if this row or a
+    /// later one is at or below `gc_watermark`, and may have deleted the key. Such a row is a tombstone, a
+    /// value that expired at or before the watermark, or a sibling row, which may record a deletion.
     pub(crate) fn is_purgeable(&self, key: usize, version: Version, gc_watermark: Hlc) -> bool {
         let is_deletion = |entry: &JournalEntry| {
             entry.is_tombstone
@@ -302,7 +315,7 @@ impl Journal {
         self.violation.get_or_insert(message);
     }
 
-    /// Takes the first violation.
+    /// Removes and returns the first violation that was recorded, if any.
     pub(crate) fn take_violation(&mut self) -> Option<String> {
         self.violation.take()
     }
@@ -350,11 +363,12 @@ pub(crate) fn marker(tag: u64) -> String {
     format!("#{tag};")
 }
 
-/// The operation that wrote `row`, if the row has its marker.
+/// The tag of the operation that wrote `row`, or `None` if the row contains no marker.
 fn writer_tag(row: &Row<'_>) -> Option<u64> {
     match (row.cell, row.body) {
-        // A patch is a row that changes several elements. Its headers may contain any byte, and may divide a
-        // marker between two chunks of a long string.
+        // A patch is a row that changes several elements, such as the chunks of a long string. Its encoding
+        // cannot be searched directly: the header of each element may contain any byte, and a marker may be
+        // split between two chunks. So search only the concatenated contents of the elements.
         (Cell::Patch, Body::Value(patch)) => {
             let elements = Patch::read(patch, row.version)?
                 .into_iter()

@@ -17,8 +17,8 @@ use crate::clock::true_time_ms;
 use crate::environment::Env;
 use crate::history::{Action, KeyKind, Operation};
 
-/// How long after its expiry a value may be read while most clocks are correct: the maximum error of a node's
-/// time.
+/// How long after its expiry, in true time, a value may still be read while most clocks are correct. This
+/// equals the maximum error of a node's time.
 const EXPIRY_LAG_MS_MAX: u64 = 1_200;
 
 /// The checker state of one key.
@@ -28,10 +28,14 @@ pub(crate) struct KeyChecker {
     pub(crate) slot: Slot,
     /// The nodes in the key's preference list.
     pub(crate) replicas: Vec<usize>,
+    /// The state that a given number of replicas is known to hold, from which the checker derives what a read
+    /// must observe.
     pub(super) bounds: QuorumBounds,
-    /// The greatest version acknowledged at any level. The final state must not be older.
+    /// The greatest version and the sum of the increments that were acknowledged, at any consistency level.
+    /// The final state must not be below either.
     pub(super) acknowledged: LowerBound,
-    /// The greatest version that an acknowledged flush is known to have deleted, along with all older ones.
+    /// The greatest version that an acknowledged flush is known to have deleted. The flush has also deleted
+    /// all older versions.
     pub(super) flush_version: Version,
     /// The greatest version that at least two nodes had stored when it was acknowledged.
     pub(super) durable: Version,
@@ -42,7 +46,7 @@ pub(crate) struct KeyChecker {
     /// The sum of all increments ever requested.
     pub(super) requested_sum: i64,
     /// Whether all writes so far were at STRICT QUORUM or above, and no replica has lost rows.
-    /// Read-modify-writes are then serial under every fault.
+    /// Read-modify-writes must then be serial (take effect one at a time) under every fault.
     pub(super) is_strict: bool,
     pub(super) log: LogChecker,
     pub(super) lock: LockChecker,
@@ -97,7 +101,8 @@ impl KeyChecker {
         );
         self.check_not_resurrected(record, env, operation)?;
         if record.view(wall).is_some() && !record.has_siblings() {
-            // The expiry of a long string is updated separately from its value.
+            // A long string is stored as elements, and its expiry is an element of its own, which can change
+            // independently of the register row.
             let elements_with_expiry =
                 record.elements().filter(|collection| collection.version_of(ElementId::EXPIRY).is_some());
             let expiry_ms = match elements_with_expiry {
@@ -152,15 +157,15 @@ impl KeyChecker {
         Ok(())
     }
 
-    /// Whether `record` contains the row of `version` or a newer one, or that row is a deletion below the GC
-    /// watermark.
+    /// Whether `record` contains the row of `version` or a newer one, or lacks it only because the key was
+    /// deleted and tombstone GC may have removed its rows.
     pub(crate) fn contains_version(&self, record: &Record, version: Version, env: &Env) -> bool {
         let is_purged = || env.journal.is_purgeable(self.index, version, env.gc_watermark(self.slot));
         record.base() >= version || record.base() == Version::ZERO && is_purged()
     }
 
-    /// Checks for resurrection (invariant 4): every read, at any level, must observe the writes below the
-    /// agreed GC watermark.
+    /// Checks for resurrection (invariant 4): every read, at any level, must observe the acknowledged writes
+    /// at or below the GC watermark, because all replicas are known to have those.
     fn check_not_resurrected(&self, record: &Record, env: &Env, operation: &Operation) -> Verdict {
         let gc_watermark = env.gc_watermark(self.slot);
         let agreed_version =
@@ -233,8 +238,8 @@ impl KeyChecker {
                     let (read, write) = (operation.levels.read, operation.levels.write);
                     self.bounds.add(self.replicas_needed(write), delta);
                     let seen = LowerBound { version: Version::ZERO, counter_value: *value };
-                    // The reply includes this increment, which is known to be on only as many replicas as the
-                    // write level requires.
+                    // The reply combines the value that was read with this increment. Only as many replicas
+                    // as the lower of the read and write levels requires are known to hold both.
                     self.bounds.raise(self.replicas_needed(read.min(write)), seen);
                 }
                 if !operation.is_tainted {
@@ -246,7 +251,8 @@ impl KeyChecker {
                 self.siblings.record_acknowledgment(operation, holder_count);
             }
             (Action::DeleteSiblings { .. }, _) if self.kind == KeyKind::Siblings => {
-                // A delete that found nothing to remove need not have written a row.
+                // A delete that found nothing to remove need not have written a row. In that case, only the
+                // replicas that it read are known to reflect it, so use the lower of the two levels.
                 let (read, write) = (operation.levels.read, operation.levels.write);
                 let holder_count = self.replicas_needed(read).min(self.replicas_needed(write));
                 self.siblings.record_acknowledgment(operation, holder_count);

@@ -23,25 +23,27 @@ use crate::queue::Micros;
 
 /// The search is abandoned if one operation requires more states than this.
 const STATES_MAX: usize = 30_000;
-/// The number of preceding calls that are printed with a violation.
+/// The number of preceding operations that are printed with a violation.
 const PRINTED_CALLS_MAX: usize = 12;
 
-/// The operation tags in a value, or `None` if the key is absent.
+/// A string value, represented by the tags (the unique numbers) of the operations that wrote it, or `None` if
+/// the key is absent.
 type Value = Option<Vec<u64>>;
 
-/// The call history of one key.
+/// The history of one key: a [`Call`] for each operation, by tag.
 #[derive(Default)]
 pub(crate) struct LinearizabilityChecker {
     calls: BTreeMap<u64, Call>,
-    /// Set once a replica has lost rows.
+    /// Set once a replica has lost rows. Nothing is added to the history after that.
     is_closed: bool,
 }
 
+/// One operation of the history.
 #[derive(Debug)]
 struct Call {
     action: Action,
     started_at: Micros,
-    /// `None` if the outcome is unknown.
+    /// The completion time and the result, or `None` if the outcome is unknown.
     end: Option<(Micros, CallResult)>,
 }
 
@@ -51,6 +53,7 @@ enum CallResult {
     Value(Value),
     /// The new length for an APPEND, or the number of deleted keys for a conditional delete.
     Number(i64),
+    /// Whether a SET NX has set the key.
     IsSet(bool),
 }
 
@@ -68,10 +71,10 @@ impl LinearizabilityChecker {
         }
     }
 
-    /// Records the end of an operation. Optional for operations that got no reply.
+    /// Records the end of an operation. This need not be called for an operation that got no reply.
     pub(crate) fn end(&mut self, operation: &Operation, outcome: &Outcome) {
         if matches!(operation.status, OperationStatus::Unavailable | OperationStatus::Overloaded) {
-            // Nothing was sent.
+            // The operation was rejected before anything was sent to a replica, so it had no effect.
             self.calls.remove(&operation.tag.0);
         }
         let call = self.calls.get_mut(&operation.tag.0).filter(|_| !self.is_closed);
@@ -145,8 +148,9 @@ impl LinearizabilityChecker {
         Ok(checked)
     }
 
-    /// The states in which `tag` has taken effect, over all orderings of the `open` operations. Returns
-    /// `None` if there are too many.
+    /// The possible states once operation `tag` has completed. Starting from each of `states`, tries all
+    /// orderings of the `pending` operations, and keeps the results in which `tag` has taken effect. Returns
+    /// `None` if the search exceeds [`STATES_MAX`] states.
     fn states_after(&self, states: &HashSet<State>, pending: &[u64], tag: u64) -> Option<HashSet<State>> {
         let (mut states_after, mut seen) = (HashSet::new(), states.clone());
         let mut stack: Vec<State> = states.iter().cloned().collect();
@@ -183,6 +187,8 @@ impl LinearizabilityChecker {
         Some(states_after)
     }
 
+    /// Whether `read` is a GET that returned a write that was not yet acknowledged when the GET started. Such
+    /// reads are left out of the check.
     fn reads_pending_write(&self, read: &Call) -> bool {
         let Some((_, CallResult::Value(Some(returned)))) =
             read.end.as_ref().filter(|_| read.action == Action::Get)
@@ -195,8 +201,8 @@ impl LinearizabilityChecker {
 }
 
 impl Call {
-    /// Applies this call, operation `tag`, to `value` and returns the new value. Returns `None` if the reply
-    /// would differ from the recorded one.
+    /// Applies this operation, whose tag is `tag`, to `value`, and returns the new value. Returns `None` if
+    /// the reply would differ from the recorded one.
     fn apply(&self, tag: u64, value: &Value) -> Option<Value> {
         let appended = || Some([value.clone().unwrap_or_default(), vec![tag]].concat());
         let (after, result) = match self.action {

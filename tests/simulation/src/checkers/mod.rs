@@ -1,8 +1,8 @@
 //! Invariant checkers for the history that clients observe. Invariants are numbered as in
 //! `docs/simulation.md`.
 //!
-//! An operation's interval runs from when its node starts it to when its node ends it. This is stricter than
-//! the interval that the client observes.
+//! For the checkers, an operation lasts from when its coordinator starts it until the coordinator completes
+//! it. That interval is shorter than the one that the client observes, which makes the checks stricter.
 
 pub(crate) mod convergence;
 mod elements;
@@ -40,7 +40,7 @@ use quorum::QuorumBounds;
 use rmw::{LockChecker, LogChecker, SequenceChecker};
 use siblings::SiblingChecker;
 
-/// The maximum number of appends to one log key.
+/// The maximum number of appends to one key of kind [`KeyKind::Log`].
 const LOG_APPENDS_MAX: usize = 500;
 
 /// The consistency level of all flushes.
@@ -49,16 +49,17 @@ pub(crate) const FLUSH_LEVEL: Consistency = Consistency::Quorum;
 /// All checkers that inspect operations.
 pub(crate) struct Checkers {
     keys: Vec<KeyChecker>,
-    /// Whether all wall clocks stay within the allowed drift of each other.
+    /// Whether all wall clocks stay within the allowed drift (`max-clock-drift`) of each other.
     clocks_are_close: bool,
-    /// The number of acknowledged writes that lost to earlier ones, because most clocks were wrong or a node
-    /// started with too few peers.
+    /// The number of acknowledged writes that were superseded by earlier writes. This is tolerated if most
+    /// clocks were wrong, or if a node started with a wrong clock and reached too few peers to notice.
     pub(crate) superseded_writes: u64,
-    /// Whether no node has been unreachable or unresponsive so far, so that read-modify-writes are serial and
-    /// no fallback is used.
+    /// True until some node becomes unreachable or unresponsive. Until then no fallback is used, and the
+    /// read-modify-writes of each key are *serial*: they take effect one at a time.
     is_serial: bool,
 }
 
+/// The result of a check. The error describes the violation.
 type Verdict = Result<(), String>;
 
 /// The cause of data loss on a machine.
@@ -73,11 +74,13 @@ pub(crate) enum DataLoss {
 /// The writes that must survive on some node after one machine has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SurvivalGuarantee {
-    /// Writes that two nodes held from their acknowledgment until now.
+    /// Writes that two nodes have held ever since the write was acknowledged.
     OnTwoNodes,
-    /// Writes that two nodes had stored when they were acknowledged. This relies on the fault schedule: two
-    /// nodes never both lose writes that were made within the same second.
+    /// Writes that two nodes had stored at the time of the acknowledgment. This relies on the fault schedule,
+    /// which never lets two nodes both lose the writes of the same second. One of the two copies therefore
+    /// always remains.
     Durable,
+    /// No write is guaranteed to survive.
     Nothing,
 }
 
@@ -151,8 +154,9 @@ impl Checkers {
         checker.bounds.visible_to_read(checker.replicas_needed(FLUSH_LEVEL)).version
     }
 
-    /// Whether the key has reached its limit for this kind of operation. Each row of a log contains the whole
-    /// log, and the sibling checker's state grows with each write.
+    /// Whether the key has reached its limit for operations like `action`. The limits keep the simulation
+    /// fast: each row of a log key contains everything that was appended so far, and the checkers for
+    /// siblings and elements keep state for every write.
     pub(crate) fn is_full(&self, key: usize, action: Action) -> bool {
         let checker = &self.keys[key];
         match action {
@@ -165,8 +169,8 @@ impl Checkers {
         }
     }
 
-    /// The versions known to be written for the keys of database `db`. A flush that starts now must delete
-    /// them.
+    /// For each key of database `db`, the newest version that a quorum is known to hold. A flush that starts
+    /// now must delete these versions.
     pub(crate) fn known_versions(&self, keys: &[Key], db: u8) -> Vec<(usize, Version)> {
         let is_in_database = |key: &usize| keys[*key].db == db;
         let known_versions = |key: usize| {
@@ -183,7 +187,7 @@ impl Checkers {
         }
     }
 
-    /// Records that a write to `key` had to merge siblings.
+    /// Records that a write to `key` exceeded the limit on siblings, so that some of them were merged.
     pub(crate) fn record_sibling_merge(&mut self, key: usize) {
         self.keys[key].siblings.record_merge();
     }
@@ -194,7 +198,8 @@ impl Checkers {
         self.is_serial = false;
     }
 
-    /// Records that a node has started an operation, and sets the operation's lower bounds.
+    /// Records that a node has started an operation, and sets the operation's lower bounds: the oldest state
+    /// of the key that it may observe.
     pub(crate) fn begin(&mut self, operation: &mut Operation) {
         let has_strict_quorum = self.is_serial || operation.levels.quorum_mode == QuorumMode::Strict;
         let key = &mut self.keys[operation.key];
@@ -237,7 +242,8 @@ impl Checkers {
         }
     }
 
-    /// Checks the outcome of an operation that has ended. `wall` is its node's clock.
+    /// Checks the outcome of an operation that has ended. `wall` is the current time on the operation's
+    /// coordinator.
     pub(crate) fn end(
         &mut self,
         operation: &mut Operation,
@@ -284,8 +290,8 @@ impl Checkers {
                 );
             }
             Outcome::Modified(reply) => key.check_rmw(operation, reply, env)?,
-            // A causal context may be ahead of the node's clock if a clock was wrong, or just after a
-            // restart.
+            // This rejection is legitimate: a causal context may contain a timestamp that is ahead of the
+            // node's clock if some clock was wrong, or just after a restart.
             Outcome::Rejected(RmwError::ContextAhead) => {}
             Outcome::Rejected(_) => {
                 ensure!(key.kind == KeyKind::Mixed, "a {:?} key rejected {operation}", key.kind);
@@ -297,12 +303,14 @@ impl Checkers {
         if is_serial { key.check_serial(operation, outcome) } else { Ok(()) }
     }
 
-    /// Handles data loss on a replica of `key`. `records` is now the state of each replica, and
-    /// `node_records` that of every node.
+    /// Handles data loss on a replica of `key`. `replica_records` holds the key's record on each of its
+    /// replicas after the loss. `node_records` holds its record on every node of the cluster, including
+    /// fallbacks.
     ///
-    /// A write that two nodes acknowledged must survive on some node. After a disk loss, this always applies
-    /// if two nodes held the write until then. After a power failure, it applies except under
-    /// `appendfsync no` (two machines never both lose writes that were made within the same second).
+    /// A write that two nodes acknowledged must survive on some node. After the loss of a disk, this is
+    /// required only if two nodes still held the write at that time. After a power failure, it is required
+    /// unless the nodes use `appendfsync no`, because the fault schedule never lets two machines both lose
+    /// the writes of the same second.
     pub(crate) fn handle_data_loss(
         &mut self,
         key: usize,

@@ -1,5 +1,6 @@
-//! Checks that sufficiently separated writes are ordered in real time. While most wall clocks are within the
-//! allowed drift of each other, a write that ended before another started has the lower version. An
+//! Checks that the versions of two writes follow their real-time order, provided that enough time lies
+//! between the writes. While most wall clocks are within the allowed drift (`max-clock-drift`) of each other,
+//! a write that ended at least [`SEPARATION`] before another one started must have the lower version. An
 //! overwritten or deleted value is therefore never resurrected (invariant 4 of `docs/simulation.md`),
 //! whatever faults occur between the two writes.
 
@@ -8,15 +9,17 @@ use gyre_storage::Version;
 use crate::history::Operation;
 use crate::queue::{Micros, SECOND};
 
-/// The required separation. It covers two clocks that are each off by half the allowed drift, in opposite
-/// directions. It also covers a restart, after which a clock resumes from its persisted upper bound, which is
-/// ahead of both.
+/// The time that must lie between two writes for the check to apply. It allows for two clocks that are each
+/// off by half the allowed drift, in opposite directions. It also allows for a restart, after which a node's
+/// hybrid logical clock resumes from its persisted upper bound, and can thus be ahead of both wall clocks.
 const SEPARATION: Micros = 2 * SECOND;
-/// The required separation if some clocks are wrong. A node's time may then be off by the allowed drift once
-/// more, and nodes also accept timestamps that are that much further ahead.
+/// Replaces [`SEPARATION`] if some clocks are wrong. The error of a node's time may then be larger by the
+/// allowed drift, and the timestamps that nodes accept from their peers may be further ahead by the same
+/// amount.
 const SEPARATION_WITH_WRONG_CLOCKS: Micros = 4 * SECOND;
 
-/// The end times of the writes to a key, each with the greatest version up to that time.
+/// The end times of the writes to a key, each with the greatest version among the writes that had ended by
+/// that time.
 #[derive(Default)]
 pub(crate) struct OrderChecker(Vec<(Micros, Version)>);
 

@@ -1,10 +1,11 @@
-//! Quorum overlap: tracks what at least h replicas of a key are known to hold, and derives what a read must
-//! observe.
+//! Quorum overlap: for each number `h`, tracks the state that at least `h` replicas of a key are known to
+//! hold, and derives from that what a read must observe.
 //!
 //! A write or read that succeeds at some consistency level proves that as many replicas as the level requires
-//! hold its row or a newer one (read repair completes before the reply). A read of `needed` out of n replicas
-//! intersects any set of n - needed + 1 replicas. This one rule covers every mix of levels: QUORUM with
-//! QUORUM, ALL with ONE, and ONE with ALL. ONE with ONE guarantees nothing.
+//! hold its row or a newer one (read repair completes before the reply). A read of `r` out of `n` replicas
+//! includes at least one of any `n - r + 1` replicas, so it must observe whatever that many replicas hold.
+//! This one rule covers every combination of write level and read level: QUORUM with QUORUM, ALL with ONE,
+//! and ONE with ALL. For ONE with ONE, it guarantees nothing.
 
 use gyre_storage::{Record, UnixMillis, ValueView, Version, parse_integer};
 
@@ -47,9 +48,9 @@ pub(crate) fn counter_value(record: &Record) -> Option<i64> {
 /// Lower bounds, by the number of replicas that hold them.
 #[derive(Clone, Debug)]
 pub(crate) struct QuorumBounds {
-    /// Index `h - 1` is the state that at least h replicas hold.
+    /// Index `h - 1` is the state that at least `h` replicas hold.
     by_holder_count: Vec<LowerBound>,
-    /// Index `h - 1` is the sum of the acknowledged increments that at least h replicas hold.
+    /// Index `h - 1` is the sum of the acknowledged increments that at least `h` replicas hold.
     increment_sums: Vec<i64>,
 }
 
@@ -66,17 +67,17 @@ impl QuorumBounds {
         self.by_holder_count.len()
     }
 
-    /// Records that `holders` replicas hold `lower_bound`.
+    /// Records that `holder_count` replicas hold `lower_bound` or a newer state.
     pub(crate) fn raise(&mut self, holder_count: usize, lower_bound: LowerBound) {
         self.by_holder_count.iter_mut().take(holder_count).for_each(|bound| bound.raise(lower_bound));
     }
 
-    /// Records that `holders` replicas hold one more increment.
+    /// Records that `holder_count` replicas hold a further increment by `delta`.
     pub(crate) fn add(&mut self, holder_count: usize, delta: i64) {
         self.increment_sums.iter_mut().take(holder_count).for_each(|increment_sums| *increment_sums += delta);
     }
 
-    /// The lower bound for a read of `needed` replicas.
+    /// The lower bound for a read that queries `replicas_needed` replicas.
     pub(crate) fn visible_to_read(&self, replicas_needed: usize) -> LowerBound {
         let Some(at) = self.replicas().checked_sub(replicas_needed) else { return LowerBound::default() };
         let mut lower_bound = self.by_holder_count.get(at).copied().unwrap_or_default();
@@ -97,7 +98,8 @@ impl QuorumBounds {
     }
 }
 
-/// The minimum merged state over all subsets of `subset_size` replicas.
+/// The oldest state that a read of `subset_size` replicas could return: merges the records of each subset of
+/// that size, and takes the minimum of the results.
 fn min_merged_state(records: &[Record], subset_size: usize) -> LowerBound {
     let mut min: Option<LowerBound> = None;
     for subset in 0u32..1 << records.len() {

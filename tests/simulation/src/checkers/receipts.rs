@@ -1,8 +1,9 @@
-//! Checks that the count that `WAIT` would report for a write never exceeds the number of nodes that have
-//! stored its rows.
+//! Checks that `WAIT` would never report more replicas for a write than have actually stored the write's
+//! rows.
 //!
-//! A coordinator returns that count in a *receipt*, and refreshes it as more acknowledgments arrive. A
-//! receipt is checked when the client gets it, and again after every input to the worker that can refresh it.
+//! A coordinator returns the number of acknowledgments in a *receipt*, and can later *refresh* the receipt
+//! with the current number. Each receipt is checked when the client gets it. It is then refreshed and checked
+//! again whenever the coordinator handles an input, such as a further acknowledgment.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -22,8 +23,8 @@ pub(crate) type RowId = (u64, Version);
 /// The rows that a receipt covers.
 #[derive(Debug)]
 enum CoveredRows {
-    /// Any one row of the key that was first stored in this period. The checker does not learn the version of
-    /// a read-modify-write's row.
+    /// Any one of the key's rows that were first stored during `period`. This variant is needed because the
+    /// checker does not learn which version a read-modify-write has written.
     AnyRow { key_hash: u64, period: RangeInclusive<Micros> },
     /// All of these rows.
     Rows(Vec<RowId>),
@@ -34,7 +35,7 @@ struct IssuedReceipt {
     tag: Tag,
     receipt: Receipt,
     write: CoveredRows,
-    /// The amount that a planted bug adds to the count.
+    /// The amount that a planted bug (a [`Mutation`], which tests this checker) adds to the receipt's count.
     overcount: usize,
 }
 
@@ -44,8 +45,10 @@ pub(crate) struct ReceiptChecker {
     /// The nodes that have ever committed each row. A later loss of the disk does not make an earlier count
     /// wrong.
     holders: BTreeMap<RowId, Vec<usize>>,
-    /// By key hash, the versions in the order in which they were first stored.
+    /// For each key hash, the key's versions, each with the time at which a node first stored it, in
+    /// chronological order.
     first_stored: BTreeMap<u64, Vec<(Micros, Version)>>,
+    /// The rows of each write that is in progress, by the tag (the unique number) of its operation.
     writes: BTreeMap<u64, CoveredRows>,
     /// The receipts whose count can still rise, by the node and worker that collect their acknowledgments.
     pending: BTreeMap<(NodeId, usize), Vec<IssuedReceipt>>,
@@ -90,7 +93,8 @@ impl ReceiptChecker {
             None => false,
             Some(Mutation::WaitOvercounts) => matches!(outcome, Outcome::Modified(_)),
             Some(Mutation::WaitCountsIntents) => matches!(outcome, Outcome::Committed),
-            // Several other planted bugs forge acknowledgments, and exist to test other checkers.
+            // Skip the check under all other planted bugs. Several of them forge acknowledgments, which this
+            // checker would report before the checker that they are meant to test.
             Some(_) => return,
         };
         let write = match (write, outcome) {
@@ -100,7 +104,8 @@ impl ReceiptChecker {
             (CoveredRows::AnyRow { key_hash, period }, Outcome::Modified(_)) => {
                 CoveredRows::AnyRow { key_hash, period: *period.start()..=now }
             }
-            // The row of a write that timed out may be stored later.
+            // Leave the period open-ended, because the row of a write that timed out may still be stored
+            // later.
             (write, _) => write,
         };
         let overcount = usize::from(is_overcounted && receipt.pending.is_some());
@@ -151,7 +156,7 @@ impl ReceiptChecker {
         }
     }
 
-    /// The first overcount, if there was one.
+    /// Removes and returns the description of the first receipt whose count was too high, if any.
     pub(crate) fn take_violation(&mut self) -> Option<String> {
         self.violation.take()
     }

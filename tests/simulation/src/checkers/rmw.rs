@@ -1,6 +1,6 @@
-//! Checks read-modify-writes (RMWs). No RMW may ever execute twice. The RMWs of a key must also be serial,
-//! that is, take effect one at a time: under STRICT until a replica loses rows, and under SLOPPY until the
-//! first fault.
+//! Checks read-modify-writes (RMWs). No RMW may ever execute twice. The RMWs of a key must also be *serial*,
+//! that is, take effect one at a time. Under STRICT, they must be serial until a replica loses rows, and
+//! under SLOPPY until the first fault.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ use super::{Verdict, ensure};
 use crate::history::{Operation, OperationStatus};
 use crate::queue::Micros;
 
-/// The checker state of a key to which clients append their operation tags.
+/// The checker state of a *log*: a string to which each APPEND adds its own *tag*, the unique number of that
+/// operation.
 #[derive(Default)]
 pub(crate) struct LogChecker {
     /// The acknowledgment time of each APPEND, by tag.
@@ -30,7 +31,7 @@ impl LogChecker {
         tags.dedup();
         ensure!(
             tags.len() == count,
-            "a marker was appended twice: {}\n{operation}",
+            "an operation's tag was appended twice: {}\n{operation}",
             String::from_utf8_lossy(value)
         );
         Ok(())
@@ -60,17 +61,18 @@ impl LogChecker {
     }
 }
 
-/// The checker state of a counter whose increments are serial, so that each reserves a range of numbers of
-/// its own.
+/// The checker state of a counter whose increments are serial, so that each increment advances the counter
+/// over a range of numbers that no other increment covers.
 #[derive(Default)]
 pub(crate) struct SequenceChecker {
-    /// For each reply, the value before the increment and the operation.
+    /// Maps the reply of each increment to the counter's value before that increment, and to the operation's
+    /// tag.
     ranges: BTreeMap<i64, (i64, Tag)>,
 }
 
 impl SequenceChecker {
     /// Checks an increment by a positive `delta` that was acknowledged with `reply`. No other increment may
-    /// have returned the same number, or more generally a range that overlaps with
+    /// have returned the same number, or more generally have covered a range that overlaps with
     /// `reply - delta + 1..=reply`.
     pub(crate) fn check_increment(&mut self, operation: &Operation, delta: i64, reply: i64) -> Verdict {
         let before = reply - delta;

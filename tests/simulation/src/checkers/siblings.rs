@@ -1,16 +1,18 @@
-//! Checks invariant 8 of `docs/simulation.md`: a key written with causal contexts returns exactly the
-//! causally maximal values, with no lost and no false siblings.
+//! Checks invariant 8 of `docs/simulation.md`: a key written with causal contexts returns exactly the values
+//! that no other write has superseded. No such value may be missing (a *lost* sibling), and no superseded
+//! value may appear (a *false* sibling).
 //!
-//! The check uses only client observations: the values that a read returned, and hence the values that a
-//! write with that read's context superseded. It inspects versions, dots and version vectors only to
+//! The check uses only client observations: the values that each read returned. A write that uses the context
+//! from a read supersedes exactly those values. It inspects versions, dots and version vectors only to
 //! determine what survives after a machine has lost rows.
 //!
 //! - *No lost siblings*: a read that must observe a write returns it, unless a client has requested a write
 //!   whose context covers it.
 //! - *No false siblings*: a read that must observe a write returns no value that this write superseded,
 //!   directly or transitively. Nor does it return two values of which one superseded the other.
-//! - As for all other key kinds, quorum overlap determines what a read must observe (`quorum.rs`). A write
-//!   that it must observe but does not return is superseded, and must never reappear.
+//! - What a read must observe depends on which earlier operations its quorum overlaps with, as it does for
+//!   all other kinds of keys (see `quorum.rs`). If a read must observe a write but does not return it, the
+//!   write counts as superseded, and must never reappear.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,14 +23,14 @@ use super::journal::last_marker_tag;
 use super::{SurvivalGuarantee, Verdict, ensure};
 use crate::history::{Action, Operation};
 
-/// The maximum number of writes with a context to one key, because every read copies the checker's state for
-/// them.
+/// The maximum number of sibling writes and deletions on one key. The limit keeps the simulation fast,
+/// because every read copies the set of writes that it must observe.
 const WRITES_MAX: usize = 400;
 
 /// The writes that a read must observe.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SiblingLowerBound {
-    /// Writes and deletions, by operation tag.
+    /// Writes and deletions, each identified by its *tag*, the unique number of the operation.
     known: BTreeSet<u64>,
     /// Writes that have been superseded.
     superseded: BTreeSet<u64>,
@@ -44,15 +46,16 @@ pub(crate) struct SiblingChecker {
     causal_past: BTreeMap<u64, BTreeSet<u64>>,
     /// Writes that some requested write or deletion would supersede.
     possibly_superseded: BTreeSet<u64>,
-    /// Index `h - 1` holds the operations that at least h replicas have applied.
+    /// Index `h - 1` holds the operations that at least `h` replicas have applied.
     by_holder_count: Vec<SiblingLowerBound>,
     /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: BTreeSet<u64>,
-    /// Operations that at least two nodes had stored when they were acknowledged.
+    /// Operations that at least two nodes had stored at the time of the acknowledgment.
     durable: BTreeSet<u64>,
     /// Like `durable`, minus the operations that one of the two nodes has since lost.
     on_two_nodes: BTreeSet<u64>,
-    /// Whether a write had to merge excess siblings, which may lose values.
+    /// Whether a write has exceeded the limit on siblings, so that some of them were merged. Such a merge may
+    /// lose values.
     is_merged: bool,
 }
 
@@ -100,14 +103,15 @@ impl SiblingChecker {
         self.possibly_superseded.extend(returned);
     }
 
-    /// The lower bound for a read of `needed` replicas.
+    /// The lower bound for a read that queries `replicas_needed` replicas.
     pub(crate) fn lower_bound(&self, replicas_needed: usize) -> SiblingLowerBound {
         let index = self.by_holder_count.len().checked_sub(replicas_needed);
         index.and_then(|at| self.by_holder_count.get(at)).cloned().unwrap_or_default()
     }
 
-    /// Checks that a completed read may return `record` at time `wall`. If later operations may rely on the
-    /// read, `holders` replicas now hold its result.
+    /// Checks that a completed read may return `record` at time `wall`. `holder_count` is the number of
+    /// replicas that are now known to hold the read's result, or `None` if the read guarantees nothing to
+    /// later operations.
     pub(crate) fn check_read(
         &mut self,
         operation: &Operation,
@@ -119,7 +123,8 @@ impl SiblingChecker {
         let lower_bound = operation.sibling_bound.as_deref().cloned().unwrap_or_default();
         self.check(&returned, &lower_bound).map_err(|message| format!("{message}\n{operation}"))?;
         if let Some(holder_count) = holder_count {
-            // An expiring value may have expired by one clock but not by another.
+            // A missing value with an expiry does not count as superseded. It may have expired by this node's
+            // clock but not by another's, so a later read may still return it.
             let is_superseded = |write: &&u64| !returned.contains(write) && !self.may_be_absent(write);
             let missing: Vec<u64> = lower_bound.known.iter().filter(is_superseded).copied().collect();
             for lower_bound in self.by_holder_count.iter_mut().take(holder_count) {
@@ -131,7 +136,7 @@ impl SiblingChecker {
         Ok(())
     }
 
-    /// Records that a write or deletion was acknowledged, and that `holders` replicas have applied it.
+    /// Records that a write or deletion was acknowledged, and that `holder_count` replicas have applied it.
     pub(crate) fn record_acknowledgment(&mut self, operation: &Operation, holder_count: usize) {
         let tag = operation.tag.0;
         if operation.is_tainted {
@@ -149,7 +154,7 @@ impl SiblingChecker {
         }
     }
 
-    /// Records that a write had to merge siblings.
+    /// Records that a write has exceeded the limit on siblings, so that some of them were merged.
     pub(crate) fn record_merge(&mut self) {
         self.is_merged = true;
     }
@@ -161,8 +166,8 @@ impl SiblingChecker {
         self.check(&returned, &lower_bound)
     }
 
-    /// Handles data loss on a replica. `records` is now the state of each replica, and `node_records` that of
-    /// every node.
+    /// Handles data loss on a replica. `replica_records` holds the key's record on each of its replicas after
+    /// the loss. `node_records` holds its record on every node of the cluster, including fallbacks.
     pub(crate) fn handle_data_loss(
         &mut self,
         records: &[Record],
@@ -205,7 +210,8 @@ impl SiblingChecker {
         Ok(())
     }
 
-    /// Whether `record` derives from a state that included the write or deletion `tag`.
+    /// Whether `record` reflects the write or deletion `tag`, even if the written value has since been
+    /// superseded. `dots` holds the dot (the ID in the dotted version vector) of each write, by tag.
     fn has_seen(&self, record: &Record, tag: u64, dots: &BTreeMap<u64, Dot>) -> bool {
         if let Some(dot) = dots.get(&tag) {
             return record.sibling_state().set.seen().covers(*dot);
@@ -229,7 +235,8 @@ impl SiblingChecker {
         Ok(returned)
     }
 
-    /// Whether the operation's value has an expiry, or it wrote no value.
+    /// Whether a read may omit `write` even if nothing has superseded it: either its value has an expiry, or
+    /// it is a deletion and has no value.
     fn may_be_absent(&self, write: &u64) -> bool {
         self.requested.get(write).is_none_or(Option::is_some)
     }
@@ -259,7 +266,8 @@ impl SiblingChecker {
     }
 }
 
-/// Whether `record` derives from a state in which `write` was superseded.
+/// Whether `record` shows that `write` was superseded: its version vector covers the write, but the value is
+/// no longer among its siblings.
 fn is_superseded(record: &Record, write: u64, dots: &BTreeMap<u64, Dot>) -> bool {
     let state = record.sibling_state();
     dots.get(&write).is_some_and(|dot| {

@@ -1,16 +1,22 @@
 //! The invariants of the transaction workload.
 //!
-//! - **Atomic**: a transfer is in the ledgers of both its accounts, or in neither. Each balance equals the
-//!   sum of its ledger and its deposits. Each job is on one list, and is moved at most once from each.
-//! - **Durable**: every later operation observes an acknowledged transaction. No operation observes a
-//!   rejected one.
+//! The workload transfers money between *accounts*, and lists the ID of each transfer in the *ledgers* of
+//! both accounts. It also moves *jobs* from one list to the next, and draws numbers from a counter, the
+//! *sequence*. A *plain* read or write is a single command outside a transaction.
+//!
+//! - **Atomic**: a transfer is in the ledgers of both its accounts, or in neither. An account's balance
+//!   equals the sum of the transfers in its ledger and of its deposits. Each job is on exactly one list, and
+//!   is taken from any given list at most once.
+//! - **Durable**: once a transaction is acknowledged, every later operation observes it. No operation
+//!   observes a rejected transaction.
 //! - **Never partially visible**: once a plain read has returned a transfer in one ledger, every later
 //!   operation observes it in both.
-//! - **Unique**: no sequence number is issued twice, by INCR or by a transaction. No increment is lost, and
+//! - **Unique**: no sequence number is issued twice, by `INCR` or by a transaction. No increment is lost, and
 //!   the sequence never decreases.
-//! - **Serial**: no acknowledged write to a register (a shared string key) lies between the version that a
-//!   transaction read and the version that it wrote. (This applies only to strings: counters and sets merge
-//!   concurrent writes without loss.)
+//! - **Serial**: if a transaction reads and then writes a *register* (here, a string key that all clients
+//!   write), no other acknowledged write has a version between the one that the transaction read and the one
+//!   that it wrote. (This is checked only for strings, because counters and sets merge concurrent writes
+//!   without loss.)
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,16 +33,18 @@ pub(super) enum TransactionStatus {
     Done(Option<Version>),
     /// Rejected without any effect.
     Rejected,
-    /// The outcome is unknown.
+    /// The client cannot tell whether it took effect, for example after a timeout.
     InDoubt,
 }
 
+/// One transaction or command that a client has requested.
 #[derive(Clone, Copy, Debug)]
 struct HistoryEntry {
     program: Program,
     started_at: Micros,
     ended: Option<(Micros, TransactionStatus)>,
-    /// When a plain read first returned the entry's writes, or could have returned them.
+    /// When a plain read first returned the entry's writes, or when they were first found on a replica, where
+    /// a read at ONE could have returned them.
     visible_at: Option<Micros>,
 }
 
@@ -61,14 +69,16 @@ impl HistoryEntry {
     }
 }
 
-/// The record of all requested transactions and commands.
+/// Keeps the history of all requested transactions and commands, and checks the invariants against it.
 #[derive(Debug, Default)]
 pub(crate) struct TransactionChecker {
     entries: BTreeMap<u64, HistoryEntry>,
+    /// The number of jobs that clients have tried to push.
     jobs: usize,
-    /// Jobs, and the lists that they were taken from.
+    /// One pair for each move of a job: the job's ID, and the index of the list that it was taken from.
     moved_jobs: BTreeSet<(u64, usize)>,
-    /// Each observed sequence value, with the time and whether the observing operation issued it.
+    /// For each operation that returned a sequence value: when it ended, the value, and whether it issued the
+    /// value by an increment (`true`) or only read it (`false`).
     sequence_values: Vec<(Micros, i64, bool)>,
     /// For each register, the versions that transactions read and wrote, and the versions of acknowledged
     /// plain writes.
@@ -93,8 +103,9 @@ impl TransactionChecker {
         self.entries.insert(id, HistoryEntry { program, started_at: now, ended: None, visible_at: None });
     }
 
-    /// Records and checks that `id` ended at `now`. Its commit started at `since`, based on the given
-    /// observations.
+    /// Records that the transaction or command `id` ended with `status` at `now`, and checks what it has
+    /// `observed`. `since` is when its last attempt to commit started. Unless `is_serializable` is set, the
+    /// observations are not checked.
     pub(super) fn end(
         &mut self,
         id: u64,
@@ -151,8 +162,8 @@ impl TransactionChecker {
         Ok(())
     }
 
-    /// The transfers of `account` that began after `since`, and that are not known to be committed or
-    /// aborted, with their other accounts.
+    /// The transfers from or to `account` that began after `since`, and that are not known to be committed or
+    /// aborted. Each is returned as its ID and the other account that it involves.
     pub(super) fn undecided_transfers(&self, account: usize, since: Micros) -> Vec<(u64, usize)> {
         let recent = self.entries.iter().rev().take_while(|(_, entry)| entry.started_at > since);
         let undecided = recent.filter(|(_, entry)| entry.must_be_seen(Micros::MAX).is_none());
@@ -182,7 +193,8 @@ impl TransactionChecker {
             (min..=max).contains(&(number as usize)),
             "the sequence is {number} after {min} to {max} increments"
         );
-        // A read may return an in-doubt INCR that a later command does not observe (`docs/consistency.md`).
+        // If the outcome of an `INCR` is unknown, a read may observe it although a later command does not
+        // (`docs/consistency.md`). In that case, compare only with values that were issued, not just read.
         let is_in_doubt = |entry: &HistoryEntry| {
             entry.program == Program::Increment
                 && matches!(entry.ended, Some((_, TransactionStatus::InDoubt)))
@@ -194,7 +206,7 @@ impl TransactionChecker {
             .filter(|&&(at, _, is_issued)| at < since && (is_issued || !has_in_doubt));
         let (before, is_issued) =
             (earlier.map(|(_, number, _)| *number).max().unwrap_or(0), program != Program::ReadSequence);
-        ensure!(number >= before + i64::from(is_issued), "the sequence is {number} after {before}");
+        ensure!(number >= before + i64::from(is_issued), "the sequence went from {before} to {number}");
         let is_repeated = is_issued
             && self.sequence_values.iter().any(|&(_, other, is_issued)| is_issued && other == number);
         ensure!(!is_repeated, "sequence number {number} was issued twice");
@@ -207,7 +219,8 @@ impl TransactionChecker {
         self.check_sequence_value(Program::ReadSequence, number, (now, now))
     }
 
-    /// Checks a snapshot that was taken at some instant within `time`.
+    /// Checks the accounts and job lists that a transaction has `observed`. They must show the state at a
+    /// single instant between the start and the end that `time` gives.
     pub(super) fn check_snapshot(&self, observed: &Observations, time: (Micros, Micros)) -> Verdict {
         if !observed.accounts.is_empty() {
             self.check_accounts(observed, time)?;
@@ -219,6 +232,7 @@ impl TransactionChecker {
         let ledger = |(_, ledger): &(i64, Vec<u64>)| ledger.iter().copied().collect();
         let ledgers: Vec<BTreeSet<u64>> = observed.accounts.iter().map(ledger).collect();
         let ledger_contains = |account: usize, id: &u64| ledgers[account].contains(id);
+        // The lowest and the highest valid balance of each account.
         let mut balances = [(0, 0); ACCOUNTS];
         for (id, entry) in &self.entries {
             match entry.program {
@@ -270,8 +284,8 @@ impl TransactionChecker {
         Ok(())
     }
 
-    /// Checks the final state if both sides of a network partition kept serving: no acknowledged element is
-    /// lost, and no transfer is partially applied.
+    /// Checks the final state of a run in which both sides of a network partition may have kept serving: no
+    /// acknowledged job or transfer is lost, and no transfer is partially applied.
     pub(super) fn check_nothing_lost(&self, observed: &Observations) -> Verdict {
         let jobs: BTreeSet<u64> = observed.lists.iter().flatten().copied().collect();
         for (id, entry) in &self.entries {
@@ -295,7 +309,8 @@ impl TransactionChecker {
                     ensure!(jobs.contains(id), "job {id} is lost: {entry:?}");
                 }
                 Program::Transfer { from, to, .. } if !observed.accounts.is_empty() => {
-                    // The other accounts use a string as their ledger, which is last-write-wins.
+                    // Only ledgers that are sets are checked. A ledger that is a string may lose a transfer,
+                    // because the last write wins.
                     for account in
                         [from, to].into_iter().filter(|account| super::program::has_set_ledger(*account))
                     {

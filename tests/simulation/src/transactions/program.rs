@@ -1,4 +1,7 @@
 //! The transactions and single-key commands of the transaction workload.
+//!
+//! Keys are identified by an index. In index order, they are: the account balances, the accounts' ledgers,
+//! the job lists, the registers, and the sequence counter.
 
 use std::collections::BTreeSet;
 
@@ -12,19 +15,23 @@ use crate::random::Random;
 
 /// The number of accounts. Each has a ledger that lists the IDs of its transfers.
 pub(super) const ACCOUNTS: usize = 4;
+/// The key index of the first account's ledger.
 const FIRST_LEDGER: usize = ACCOUNTS;
-/// The key index of the first list that jobs move through.
+/// The key index of the first job list. A *job* is a list element with a unique ID, which transactions move
+/// from each list to the next.
 const FIRST_LIST: usize = FIRST_LEDGER + ACCOUNTS;
 const LIST_COUNT: usize = 3;
-/// The key index of the first register: a string that all clients write, to detect lost updates.
+/// The key index of the first register. In this workload, a *register* is a string key that all clients
+/// write, so that the checker can detect lost updates.
 pub(super) const FIRST_REGISTER: usize = FIRST_LIST + LIST_COUNT;
 pub(super) const REGISTER_COUNT: usize = 2;
 /// The key index of the counter that issues sequence numbers.
 const SEQUENCE_KEY: usize = FIRST_REGISTER + REGISTER_COUNT;
 pub(super) const KEY_COUNT: usize = SEQUENCE_KEY + 1;
-/// The maximum number of jobs.
+/// The maximum number of jobs that clients push in one run.
 const JOBS_MAX: usize = 150;
 
+/// What a client asks a node to run: a transaction, or a single-key command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Program {
     /// Transfers money from one account to another.
@@ -39,39 +46,40 @@ pub(super) enum Program {
     WriteAllRegisters,
     /// Reads an account's ledger, outside a transaction.
     ReadLedger { account: usize },
-    /// INCRBY of an account, outside a transaction.
+    /// `INCRBY` of an account, outside a transaction.
     Deposit { account: usize, amount: i64 },
-    /// INCR of the sequence, outside a transaction.
+    /// `INCR` of the sequence, outside a transaction.
     Increment,
-    /// Increments the sequence by GET and SET, as a script does.
+    /// Increments the sequence with `GET` and `SET` in one transaction, as a script would.
     IncrementByScript,
-    /// GET of the sequence, outside a transaction.
+    /// `GET` of the sequence, outside a transaction.
     ReadSequence,
-    /// RPUSH of a new job, outside a transaction.
+    /// `RPUSH` of a new job, outside a transaction.
     PushJob,
-    /// SET of a register, outside a transaction.
+    /// `SET` of a register, outside a transaction.
     SetRegister { register: usize },
 }
 
-/// The observations of a transaction.
+/// What a [`Program`] has read and written. Each program fills in only the fields that apply to it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Observations {
     /// Each account's balance and the transfers in its ledger.
     pub(super) accounts: Vec<(i64, Vec<u64>)>,
-    /// The transfers in the single ledger that it read.
+    /// The transfers in the ledger that [`Program::ReadLedger`] read.
     pub(super) ledger: Vec<u64>,
     /// The jobs on each list.
     pub(super) lists: Vec<Vec<u64>>,
-    /// The sequence value that it read or issued.
+    /// The sequence value that the program read or issued.
     pub(super) sequence_value: Option<i64>,
-    /// The job that it has moved.
+    /// The job that the program moved.
     pub(super) moved_job: Option<u64>,
-    /// For each register, the version that it read and the version that it wrote.
+    /// For each register, the version that the program read and the version that it wrote.
     pub(super) registers: Vec<(Version, Version)>,
 }
 
-/// The name of the key with index `key`. It differs from all of the plan's keys. Registers are named
-/// `mark:N`; names determine placement, so changing one would change the run of every seed.
+/// The name of the key with index `key`. No key of the general workload (`RunPlan::keys`) has the same name.
+/// Do not change these names, including `mark:N` for the registers: a key's name determines its replicas, so
+/// every seed would produce a different run.
 pub(super) fn key_name(key: usize) -> Vec<u8> {
     match key {
         0..FIRST_LEDGER => format!("account:{key}"),
@@ -83,7 +91,8 @@ pub(super) fn key_name(key: usize) -> Vec<u8> {
     .into_bytes()
 }
 
-/// The value that transaction `id` writes to a ledger, a list or a register.
+/// The value that transaction `id` writes to a ledger, a list or a register: a text that contains `id`, so
+/// that a read reveals which transaction wrote it.
 pub(super) fn value(id: u64) -> Vec<u8> {
     marker(id).into_bytes()
 }
@@ -132,8 +141,9 @@ impl Program {
         }
     }
 
-    /// The read-modify-write of a single-key command, or `None` if it is a plain read or a plain write of
-    /// `value`.
+    /// The read-modify-write that this single-key command performs, or `None` if the command is a read or a
+    /// blind write. `value` is the job to push, and `commands` is the buffer into which the `RPUSH` is
+    /// encoded.
     pub(super) fn single_key_rmw<'a>(self, value: &'a [u8], commands: &'a mut Vec<u8>) -> Option<Rmw<'a>> {
         match self {
             Program::Deposit { amount, .. } => Some(Rmw::Add { delta: amount }),
@@ -227,7 +237,7 @@ fn command(
     }
 }
 
-/// The operation tags in the strings of an array or set reply.
+/// The transaction ID in each element of an array or set reply. The elements were created by [`value`].
 fn tags_in_reply(reply: Option<CollectionReply>) -> Vec<u64> {
     let (Some(CollectionReply::Array(members)) | Some(CollectionReply::Set(members))) = reply else {
         return Vec::new();
@@ -243,10 +253,11 @@ fn read_integer(write_set: &WriteSet, account: usize, env: &WriteSetEnv<'_>) -> 
         .get(KeyRef::new(0, &key_name(account)))
         .and_then(|record| record.view(env.now))
         .and_then(ValueView::text);
-    text.map_or(0, |text| String::from_utf8_lossy(&text).parse().expect("an account balance is a number"))
+    text.map_or(0, |text| String::from_utf8_lossy(&text).parse().expect("the key holds a number"))
 }
 
-/// Even-numbered accounts are changed by GET and SET, others by INCRBY.
+/// Adds `delta` to the balance of `account`: with `GET` and `SET` if the account's number is even, and with
+/// `INCRBY` if it is odd.
 fn add_to_balance(write_set: &mut WriteSet, account: usize, delta: i64, env: &WriteSetEnv<'_>) {
     if account.is_multiple_of(2) {
         let after = read_integer(write_set, account, env) + delta;
@@ -256,7 +267,8 @@ fn add_to_balance(write_set: &mut WriteSet, account: usize, delta: i64, env: &Wr
     }
 }
 
-/// Even-numbered accounts have a set as their ledger, others a string.
+/// Whether the ledger of `account` is a set, as it is for even-numbered accounts. The ledger of an
+/// odd-numbered account is a string to which each transfer is appended.
 pub(super) fn has_set_ledger(account: usize) -> bool {
     account.is_multiple_of(2)
 }

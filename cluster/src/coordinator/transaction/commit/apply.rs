@@ -1,5 +1,8 @@
 //! The apply phase: after the decision to commit, delivers the rows to every replica and then deletes the
-//! transaction's records.
+//! transaction's Paxos records, in which the nodes have stored their votes and the decision.
+//!
+//! A *participant* is a node that was asked to prepare the transaction. If it holds the intent, it only needs
+//! to be sent the decision. All other replicas are sent the rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,11 +19,15 @@ use crate::outcome::Outcome;
 use crate::time::MonoMicros;
 use crate::transaction::paxos::{Decision, PaxosRequest};
 
-/// A participant that has not prepared this long after the decision may be waiting for a lock, and blocking
-/// this node's later transactions. The coordinator cancels its prepare and sends it the rows.
+/// How long after the decision the coordinator still waits for a participant to prepare. A slower participant
+/// may be waiting for a lock, and its pending prepare request may block later transactions of this node. The
+/// coordinator therefore cancels that request and sends the participant the rows instead.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The outstanding requests to one node to store rows.
+/// The unanswered requests that ask one node to store rows.
+///
+/// Each request has its own *round*: a number that is embedded in the request ID, and identifies the request
+/// to which a reply belongs.
 #[derive(Debug, Default)]
 pub(super) struct RowRequests {
     /// The number of outstanding requests in each round.
@@ -32,14 +39,15 @@ pub(super) struct RowRequests {
 }
 
 impl RowRequests {
-    /// Registers a request, and returns its round. Rounds are reused only when all have been used.
+    /// Registers a request, and returns its round. A round is a single byte, so the numbers repeat after
+    /// about 250 requests.
     fn add(&mut self) -> u8 {
         self.round = self.round.wrapping_add(1).max(SENDING_ROWS);
         *self.outstanding.entry(self.round).or_default() += 1;
         self.round
     }
 
-    /// Registers a reply. Returns whether one of that round was outstanding.
+    /// Registers a reply. Returns whether a request of that `round` was outstanding.
     fn remove(&mut self, round: u8) -> bool {
         let Some(count) = self.outstanding.get_mut(&round) else { return false };
         *count -= 1;
@@ -62,7 +70,8 @@ impl CommitOp {
         if self.members.is_some()
             && self.participants.get(&local).is_none_or(|state| *state == Participant::Rejected)
         {
-            // This node's entry holds only the locks.
+            // This node has prepared no rows, so its entry in the transaction table only holds the key locks.
+            // Release them.
             cx.env.cancel_intent(cx.shell, cx.now.mono, self.id);
         }
         let mut non_participants = BTreeSet::new();
@@ -94,7 +103,8 @@ impl CommitOp {
         self.advance(cx)
     }
 
-    /// Sends the participant `node` the decision or the rows, depending on its state.
+    /// Sends the participant `node` the decision if it has prepared, or the rows if it holds no intent. Does
+    /// nothing if the participant is in any other state.
     pub(super) fn send_decision_or_rows(&mut self, cx: &mut Context<'_>, node: NodeId) {
         match self.participants.get(&node) {
             Some(Participant::Prepared) => {
@@ -121,8 +131,8 @@ impl CommitOp {
         }
     }
 
-    /// Sends `node` the rows of the keys that it stores: if `is_participant`, those for which it is a
-    /// participant, otherwise the rest.
+    /// Sends `node` the rows of keys that it stores. If `is_participant` is set, these are the keys that
+    /// `node` was asked to prepare. Otherwise they are the keys that it was not asked to prepare.
     fn send_rows(&mut self, cx: &mut Context<'_>, node: NodeId, is_participant: bool) {
         let requests = self.row_requests.entry(node).or_default();
         for (part, progress) in
@@ -153,8 +163,9 @@ impl CommitOp {
         }
     }
 
-    /// Handles a node's reply to rows that it was sent. The quorums are checked only after its last reply,
-    /// because checking after each would take time quadratic in the number of keys.
+    /// Handles a node's reply to rows that it was sent. The quorums are checked only after the node has
+    /// answered all of these requests, because checking them after every reply would take time quadratic in
+    /// the number of keys.
     pub(super) fn on_rows_reply(&mut self, cx: &mut Context<'_>, response: &Response) -> Action {
         let node = response.from;
         let Some(requests) = self.row_requests.get_mut(&node) else { return Action::Wait };
@@ -177,7 +188,8 @@ impl CommitOp {
         self.advance(cx)
     }
 
-    /// Resends the decision to participants that were busy, and cancels those that are slow to prepare.
+    /// Resends the decision to participants that were busy, and cancels the prepare requests that are still
+    /// unanswered after [`STRAGGLER_TIMEOUT`].
     pub(super) fn handle_stragglers(&mut self, cx: &mut Context<'_>, decided_at: MonoMicros) {
         let is_late = cx.now.mono >= decided_at.max(self.allowed_until) + STRAGGLER_TIMEOUT;
         for (node, participant) in self.participants.clone() {
@@ -221,8 +233,9 @@ impl CommitOp {
         Action::Wait
     }
 
-    /// Stores hints for the replicas that may lack rows, and deletes the transaction records unless a
-    /// participant that had prepared before the proposal may still need them.
+    /// Stores hints for the replicas that may lack rows. Then deletes the transaction's Paxos records, but
+    /// only if every participant that had prepared when *commit* was proposed has applied the rows. A
+    /// participant that has not applied them may still need the records to learn the decision.
     pub(super) fn finish_apply(&self, cx: &mut Context<'_>) {
         self.store_missing_hints(cx);
         let has_applied = |node: &NodeId| self.participants.get(node) == Some(&Participant::Applied);

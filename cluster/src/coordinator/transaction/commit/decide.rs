@@ -1,4 +1,6 @@
-//! The prepare phase and ballot zero of Paxos, on the coordinator.
+//! The coordinator's side of the prepare phase and of Paxos ballot zero, the ballot in which the coordinator
+//! proposes *commit*. The [parent module](super) describes the protocol and defines *part*, *participant* and
+//! *acceptor*.
 
 use std::sync::Arc;
 
@@ -35,7 +37,8 @@ impl CommitOp {
         let header = Intent { id: self.id, started_at, total_bytes, quorum_mode, members, parts: Vec::new() };
         let (local, request) = (cx.env.config.node, cx.op.request(PREPARING));
         self.register(cx, &header, bytes);
-        // Participants of all keys share one encoding.
+        // The participants that store all keys of the transaction receive the same intent, so it is encoded
+        // only once for them.
         let mut shared_encoding = None;
         for node in Vec::from_iter(self.participants.keys().copied()) {
             let reply = if node == local {
@@ -60,7 +63,9 @@ impl CommitOp {
         self.advance(cx)
     }
 
-    /// Whether the majority that validates the keys may lack rows that a read at the read level would return.
+    /// Whether validation could overlook rows that a read at the client's read level would return. That is
+    /// the case if the level is ALL, if the level is QUORUM and a key is not validated, or if a replica is
+    /// still waiting for hinted handoff.
     fn may_have_missed_rows(&self, cx: &Context<'_>) -> bool {
         let read = self.levels.read;
         self.parts.iter().zip(&self.key_progress).any(|(part, progress)| {
@@ -72,13 +77,17 @@ impl CommitOp {
         })
     }
 
+    /// The parts that `node` is asked to prepare.
     fn parts_of(&self, node: NodeId) -> impl Iterator<Item = &Part> {
         let parts = self.parts.iter().zip(&self.key_progress);
         parts.filter(move |(_, progress)| progress.participant_index(node).is_some()).map(|(part, _)| part)
     }
 
-    /// Chooses the replicas of one key as the acceptors. Prefers a key that this node replicates, since the
-    /// local vote saves a round.
+    /// Chooses the nodes that take part in the commit, or returns `None` if no written key has to be
+    /// prepared.
+    ///
+    /// The acceptors are the replicas of one key. A key of which this node is a replica is preferred, since
+    /// this node's own vote then saves a round trip.
     fn choose_members(&self, cx: &Context<'_>) -> Option<TransactionMembers> {
         let local = cx.env.config.node;
         self.written_parts().find(|(_, progress)| progress.participants != 0)?;
@@ -104,8 +113,8 @@ impl CommitOp {
         Some(TransactionMembers { acceptors, nodes, slot: part.key().slot(), epoch: cx.env.epoch })
     }
 
-    /// Adds the transaction to this node's table, before any other node can know of it. The entry takes over
-    /// the locks.
+    /// Adds the transaction to this node's transaction table, before any other node can know of the
+    /// transaction. The new table entry takes over the key locks.
     fn register(&mut self, cx: &mut Context<'_>, header: &Intent, bytes: usize) {
         let Some(members) = self.members.clone() else { return };
         let local = cx.env.config.node;
@@ -122,7 +131,8 @@ impl CommitOp {
         );
     }
 
-    /// Records a reply to a prepare, a vote or a decision, or the loss of a node.
+    /// Records a node's reply to a prepare request, to a request for its vote or to the announcement of the
+    /// decision. Also handles the notification that a node will send no more replies.
     pub(super) fn record_reply(&mut self, cx: &mut Context<'_>, response: &Response) {
         let (node, content) = (response.from, &response.content);
         if matches!(content, Content::PeerLost) {
@@ -140,7 +150,8 @@ impl CommitOp {
                 Participant::Applied
             }
             (Participant::Voting, VOTING, _) => Participant::Prepared,
-            // The participant is busy with a write for a recovery. The next poll resends the decision.
+            // The participant is still persisting another request for this transaction, which a recovery has
+            // sent. The next call of `on_slow` resends the decision.
             (Participant::Applying, DECIDING, Content::Failed(Reason::Busy)) => {
                 self.participants.insert(node, Participant::Prepared);
                 return;
@@ -189,8 +200,8 @@ impl CommitOp {
         }
     }
 
-    /// Stops waiting for unresponsive nodes, since a retry or a recovery can proceed without them. Their late
-    /// replies still count.
+    /// Stops waiting for unresponsive nodes, since the transaction can be retried or recovered without them.
+    /// If such a node replies later, its reply still counts.
     pub(super) fn skip_unresponsive(&mut self, cx: &Context<'_>) {
         let is_unresponsive = |node: NodeId| !cx.is_self(node) && !cx.env.is_alive(node);
         for (node, participant) in
@@ -226,13 +237,15 @@ impl CommitOp {
         }
         let Some(members) = &self.members else { return self.begin_apply(cx) };
         if cx.now.mono > self.allowed_until + cx.env.config.timeout {
-            // This process was paused. Recovery may have aborted the transaction and deleted its records
-            // without this node's acknowledgment.
+            // The deadline has passed unnoticed, so this process must have been paused. In the meantime,
+            // another node may have aborted the transaction and deleted the Paxos records without waiting for
+            // this node. Proposing *commit* now could contradict that abort.
             return self.retry_with_fresh_reads(cx);
         }
         let local = cx.env.config.node;
         self.phase = Phase::Persisting;
-        // An acceptor that is not a participant has a full or failed store.
+        // This node persists a vote only if it is a participant. It can be an acceptor without being a
+        // participant if its disk is full or its store has failed.
         let is_voting =
             |state: &Participant| *state == Participant::Prepared || members.acceptors.contains(&local);
         if !self.participants.get(&local).is_some_and(is_voting) {
@@ -267,22 +280,24 @@ impl CommitOp {
             }
             // After a failed write, the vote may or may not be on disk.
             (Content::Failed(Reason::Storage | Reason::DiskFull { .. }), _) => self.time_out(),
-            // A recovery has preempted ballot zero, so this node has not voted.
+            // A recovery has already started a higher ballot, so this node has not voted at ballot zero.
             _ => self.retry_with_fresh_reads(cx),
         }
     }
 
-    /// Asks the acceptors that have prepared to vote. One that prepares later is not asked: by then the
-    /// transaction may have been aborted and forgotten.
+    /// Requests a vote for *commit* from each acceptor that has already prepared. An acceptor that prepares
+    /// later is not asked. By then a recovery may have aborted the transaction and deleted its Paxos records,
+    /// and that acceptor's vote could commit it after all.
     fn propose(&mut self, cx: &mut Context<'_>, own_vote: Option<PaxosReply>) -> Action {
-        // Another worker may serve a recovery at any moment.
+        // Check again for a decision, because another worker of this node may receive one from a recovery at
+        // any moment.
         match self.learned_decision.get() {
             Some(Decision::Commit) => return self.begin_apply(cx),
             Some(Decision::Abort) => return self.retry_with_fresh_reads(cx),
             None => {}
         }
         let acceptors =
-            &self.members.as_ref().expect("only a transaction with members is proposed").acceptors;
+            &self.members.as_ref().expect("only a transaction with acceptors is proposed").acceptors;
         let (local, mut proposer) = (cx.env.config.node, Proposer::new(Ballot::ZERO, acceptors.len()));
         if let Some(index) = acceptors.iter().position(|&acceptor| acceptor == local) {
             proposer.on_reply(index, own_vote);
@@ -305,15 +320,18 @@ impl CommitOp {
         let Phase::Proposing(proposer) = &mut self.phase else {
             unreachable!("only called in the proposing phase")
         };
-        // A decision that this node has acknowledged takes precedence: after that the records may be deleted,
-        // and other nodes presume an abort.
+        // A decision that this node has stored and acknowledged takes precedence over the votes. Once it has
+        // been acknowledged, the other nodes may delete their Paxos records, and from then on they reply as
+        // if the transaction had never received a vote.
         match self
             .learned_decision
             .get()
             .map_or_else(|| proposer.advance(), |decision| NextStep::Decided(*decision))
         {
             NextStep::Decided(Decision::Commit) => self.begin_apply(cx),
-            // Records are deleted without the acknowledgment of a node that is outside the ring.
+            // If this node is outside the ring, the other nodes delete their Paxos records without waiting
+            // for its acknowledgment. They may therefore have committed the transaction and then forgotten
+            // it, so the outcome is unknown.
             NextStep::Decided(Decision::Abort) if !cx.env.ring.contains(cx.env.config.node) => {
                 self.time_out()
             }
