@@ -46,9 +46,9 @@ pub fn start(
     render_metrics: &MetricsRenderer,
 ) -> io::Result<()> {
     let config = node.config.load();
-    let handshakes = if config.uses_tls() { Some(handshakes::start(node)?) } else { None };
+    let tls_runtime = if config.uses_tls() { Some(handshakes::start(node)?) } else { None };
     let handshaker =
-        |acceptor| handshakes.as_ref().map(|runtime| TlsHandshaker::new(node, runtime, acceptor));
+        |acceptor| tls_runtime.as_ref().map(|runtime| TlsHandshaker::new(node, runtime, acceptor));
     for listener in sockets.clients {
         accept_clients(node, shared, listener, None)?;
     }
@@ -87,8 +87,9 @@ fn accept_clients(
     let dispatch = move |node: &Arc<Node>, stream: TcpStream| {
         let Some(worker) = workers.next() else { return };
         let (rejection, permit) = (rejection(node, &shared, &stream), shared.clients.permits.take());
-        let hand_off =
-            to_worker(node, worker, |worker, stream| worker.clients().accept(worker, stream, permit));
+        let hand_off = hand_off_to_worker(node, worker, |worker, stream| {
+            worker.clients().accept(worker, stream, permit);
+        });
         match (rejection, &handshaker) {
             (None, None) => hand_off(DetachedStream::Plain(stream)),
             (None, Some(handshaker)) => handshaker.handshake(stream, None, hand_off),
@@ -106,7 +107,7 @@ fn accept_clients(
     };
     thread::Builder::new().name("gyre-accept".into()).spawn(move || {
         wait_until_ready(&node);
-        accept(&node, &listener, dispatch)
+        accept_loop(&node, &listener, dispatch)
     })?;
     Ok(())
 }
@@ -127,7 +128,7 @@ fn accept_http(
             && let Some(worker) = workers.next()
         {
             let (render_metrics, permit) = (Arc::clone(&render_metrics), shared.http_permits.take());
-            let hand_off = to_worker(node, worker, |worker, stream| {
+            let hand_off = hand_off_to_worker(node, worker, |worker, stream| {
                 worker.clients().accept_http(worker, stream, permit, render_metrics);
             });
             hand_off_after_tls(handshaker.as_ref(), stream, hand_off);
@@ -135,7 +136,7 @@ fn accept_http(
     };
     thread::Builder::new()
         .name("gyre-accept-http".into())
-        .spawn(move || accept(&node, &listener, dispatch))?;
+        .spawn(move || accept_loop(&node, &listener, dispatch))?;
     Ok(())
 }
 
@@ -154,13 +155,13 @@ fn accept_peers(
         if Arc::weak_count(&unauthenticated) < PEER_HANDSHAKES_MAX {
             let handshake_guard = Arc::downgrade(&unauthenticated);
             let hand_off =
-                to_worker(node, 0, |worker, stream| links::accept(worker, stream, handshake_guard));
+                hand_off_to_worker(node, 0, |worker, stream| links::accept(worker, stream, handshake_guard));
             hand_off_after_tls(handshaker.as_ref(), stream, hand_off);
         }
     };
     thread::Builder::new()
         .name("gyre-accept-peer".into())
-        .spawn(move || accept(&node, &listener, dispatch))?;
+        .spawn(move || accept_loop(&node, &listener, dispatch))?;
     Ok(())
 }
 
@@ -177,7 +178,7 @@ fn hand_off_after_tls(
 }
 
 /// Returns a callback that moves a connection to `worker` and calls `on_connection` there.
-fn to_worker(
+fn hand_off_to_worker(
     node: &Arc<Node>,
     worker: usize,
     on_connection: impl FnOnce(&Rc<Worker>, DetachedStream) + Send + 'static,
@@ -211,7 +212,7 @@ fn wait_until_ready(node: &Node) {
 }
 
 /// Passes each new connection of `listener` to `dispatch`, until the node shuts down.
-fn accept(
+fn accept_loop(
     node: &Arc<Node>,
     listener: &TcpListener,
     mut dispatch: impl FnMut(&Arc<Node>, TcpStream),

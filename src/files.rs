@@ -22,8 +22,8 @@ pub struct DescriptorBudget {
 /// Divides the process's `open_file_limit` among the users of descriptors. [`RESERVED_DESCRIPTORS`] and
 /// [`SST_FILES_MIN`] are set aside first. Of the remainder, clients get up to `maxclients`, HTTP connections
 /// get [a quarter as many](http_connections_max) as the clients, and the store gets the rest.
-pub fn divide(files: usize, maxclients: usize) -> DescriptorBudget {
-    let free = files.saturating_sub(RESERVED_DESCRIPTORS + SST_FILES_MIN);
+pub fn divide(open_file_limit: usize, maxclients: usize) -> DescriptorBudget {
+    let free = open_file_limit.saturating_sub(RESERVED_DESCRIPTORS + SST_FILES_MIN);
     let clients = maxclients.min(free - http_connections_max(free)).max(1);
     DescriptorBudget {
         clients,

@@ -110,7 +110,7 @@ impl LocalIdentity {
 ///
 /// # Errors
 /// Fails if the store cannot be read or written. The call must then be repeated.
-pub fn leave_cluster(store: &Store, name: &str) -> Result<(), StorageError> {
+pub fn detach_from_cluster(store: &Store, name: &str) -> Result<(), StorageError> {
     if store.meta_get(META_NODE_ID)?.is_none() || is_detached_for(store, name)? {
         return Ok(());
     }
@@ -142,7 +142,7 @@ fn is_detached_for(store: &Store, name: &str) -> Result<bool, StorageError> {
 }
 
 /// Whether `store` holds data from a previous cluster ([`detach_from_cluster`]).
-pub fn has_data(store: &Store) -> Result<bool, StorageError> {
+pub fn has_data_from_previous_cluster(store: &Store) -> Result<bool, StorageError> {
     Ok(store.meta_get(META_NEW_CLUSTER)?.is_some())
 }
 

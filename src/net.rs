@@ -29,19 +29,19 @@ pub fn listen(
     if port == 0 {
         return Ok(listeners);
     }
-    let mut missing = None;
+    let mut last_skipped_error = None;
     for address in addresses.iter() {
         let listen_error =
             |source| StartupError::Listen { address: (address.ip, port).into(), setting, source };
         match open((address.ip, port).into()) {
             Ok(listener) => listeners.push(listener),
             Err(error) if address.is_optional && error.kind() != io::ErrorKind::AddrInUse => {
-                missing = Some(listen_error(error));
+                last_skipped_error = Some(listen_error(error));
             }
             Err(error) => return Err(listen_error(error)),
         }
     }
-    match missing {
+    match last_skipped_error {
         Some(error) if listeners.is_empty() => Err(error),
         _ => Ok(listeners),
     }

@@ -43,10 +43,10 @@ enum ExitReason {
 ///
 /// # Errors
 /// A message for the operator if the node did not start or stop cleanly.
-pub fn serve(config: Config, has_new_cluster: bool) -> Result<(), String> {
+pub fn serve(config: Config, starts_new_cluster: bool) -> Result<(), String> {
     logging::start(config.log_level, config.log_format);
     logging::abort_on_panic();
-    match run(config, has_new_cluster).map_err(|error| error.to_string())? {
+    match run(config, starts_new_cluster).map_err(|error| error.to_string())? {
         ExitReason::Stopped => Ok(()),
         ExitReason::Rejoining => Err(re_execute()),
     }
@@ -65,7 +65,7 @@ fn re_execute() -> String {
 ///
 /// # Errors
 /// [`StartupError`] if the node cannot start because of its data directory, a port or its settings.
-fn run(mut config: Config, has_new_cluster: bool) -> Result<ExitReason, StartupError> {
+fn run(mut config: Config, starts_new_cluster: bool) -> Result<ExitReason, StartupError> {
     let stop = Arc::new(AtomicBool::new(false));
     let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT, SIGHUP])?;
     let sst_files_max = divide_descriptors(&mut config);
@@ -77,8 +77,8 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<ExitReason, StartupE
         tls_http: net::listen(&config.bind, config.tls_http_port, "tls-http-port")?,
     };
     let store = open_store(&config, sst_files_max)?;
-    if has_new_cluster {
-        identity::leave_cluster(&store, &config.cluster_name)?;
+    if starts_new_cluster {
+        identity::detach_from_cluster(&store, &config.cluster_name)?;
     }
     // Worker 0 runs the control plane; the others serve clients.
     let (mailboxes, receivers): (Vec<_>, Vec<_>) = (0..=config.workers).map(|_| mailbox()).unzip();
@@ -184,7 +184,7 @@ fn divide_descriptors(config: &mut Config) -> usize {
 
 fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, StartupError> {
     let options = StoreOptions {
-        open_tables_max: sst_files_max,
+        open_sst_files_max: sst_files_max,
         fsync: config.appendfsync,
         memtable_bytes: config.memtable_size,
         block_cache_bytes: config.block_cache_size,

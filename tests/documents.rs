@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 const SKIPPED_DIRECTORIES: &[&str] = &["target", "node_modules"];
 /// The top-level directories that contain source code. Text in backticks that starts with one of them is
 /// treated as a source path.
-const SOURCES: &[&str] = &[
+const SOURCE_DIRECTORIES: &[&str] = &[
     "protocol",
     "storage",
     "cluster",
@@ -33,7 +33,7 @@ fn links_are_not_broken() {
     for page in files(&root(), "md") {
         let text = fs::read_to_string(&page).unwrap();
         for link in links(&text) {
-            if !exists(&page, link) {
+            if !link_target_exists(&page, link) {
                 broken.push(format!("{}: {link}", page.display()));
             }
         }
@@ -95,7 +95,7 @@ fn referenced_metrics_are_exported() {
 
 /// Whether `link` on `page` points to an existing file, and to an existing heading if it has a fragment.
 /// External links are not checked.
-fn exists(page: &Path, link: &str) -> bool {
+fn link_target_exists(page: &Path, link: &str) -> bool {
     if link.contains("://") {
         return true;
     }
@@ -124,8 +124,9 @@ fn headings(text: &str) -> impl Iterator<Item = String> {
 fn source_paths(text: &str) -> impl Iterator<Item = &str> {
     let is_path_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '_' | '-');
     let is_source_path = move |code: &&str| {
-        let is_source =
-            SOURCES.iter().any(|dir| code.strip_prefix(dir).is_some_and(|rest| rest.starts_with('/')));
+        let is_source = SOURCE_DIRECTORIES
+            .iter()
+            .any(|dir| code.strip_prefix(dir).is_some_and(|rest| rest.starts_with('/')));
         is_source && code.chars().all(is_path_char)
     };
     text.split('`').skip(1).step_by(2).filter(is_source_path)
@@ -159,9 +160,15 @@ fn root() -> PathBuf {
 #[test]
 fn missing_references_are_detected() {
     let page = root().join("README.md");
-    assert!(exists(&page, "docs/README.md") && exists(&page, "#gyre") && exists(&page, "https://redis.io"));
     assert!(
-        !exists(&page, "docs/none.md") && !exists(&page, "#none") && !exists(&page, "docs/README.md#none")
+        link_target_exists(&page, "docs/README.md")
+            && link_target_exists(&page, "#gyre")
+            && link_target_exists(&page, "https://redis.io")
+    );
+    assert!(
+        !link_target_exists(&page, "docs/none.md")
+            && !link_target_exists(&page, "#none")
+            && !link_target_exists(&page, "docs/README.md#none")
     );
     let text = "# A `b`: c, d\n[x](y.md#z) and [u](v), `gyre_peer_up`.";
     assert_eq!(links(text).collect::<Vec<_>>(), ["y.md#z", "v"]);

@@ -170,9 +170,9 @@ fn every_file_is_documented_short_and_free_of_work_markers() {
     for file in SOURCES.iter().flat_map(|dir| rust_files(&root().join(dir))) {
         let name = relative(&file);
         let text = fs::read_to_string(&file).unwrap();
-        let is_allowed = LONG_FILES.iter().any(|(long, _)| *long == name);
+        let may_be_long = LONG_FILES.iter().any(|(long, _)| *long == name);
         violations.extend(
-            file_violations(&text, is_allowed)
+            file_violations(&text, may_be_long)
                 .into_iter()
                 .map(|(line, message)| format!("{name}:{line}: {message}")),
         );
@@ -468,21 +468,21 @@ mod rule_tests {
     //! Tests that each rule detects violations, so that a clean result is meaningful.
     use super::*;
 
-    fn lines_found(code: &str) -> Vec<usize> {
+    fn impure_lines(code: &str) -> Vec<usize> {
         let code = without_tests(&without_comments_and_strings(code));
         impurities(&code).into_iter().map(|(line, _)| line).collect()
     }
 
     #[test]
     fn forbidden_names_are_reported_with_their_line() {
-        assert_eq!(lines_found("use std::time::{Duration, Instant};\n"), [1]);
-        assert_eq!(lines_found("fn f() {\n    let now = SystemTime::now();\n}\n"), [2]);
-        assert_eq!(lines_found("use std::thread;\n\nfn f() { thread::spawn(g); }"), [1, 3]);
+        assert_eq!(impure_lines("use std::time::{Duration, Instant};\n"), [1]);
+        assert_eq!(impure_lines("fn f() {\n    let now = SystemTime::now();\n}\n"), [2]);
+        assert_eq!(impure_lines("use std::thread;\n\nfn f() { thread::spawn(g); }"), [1, 3]);
         assert_eq!(
-            lines_found("let s = std::net::TcpStream::connect(a);\nlet n: u64 = rand::random();"),
+            impure_lines("let s = std::net::TcpStream::connect(a);\nlet n: u64 = rand::random();"),
             [1, 2]
         );
-        assert_eq!(lines_found("use tokio::task;\nprintln!(\"x\");\nlet x = std::env::var(y);"), [1, 2, 3]);
+        assert_eq!(impure_lines("use tokio::task;\nprintln!(\"x\");\nlet x = std::env::var(y);"), [1, 2, 3]);
     }
 
     #[test]
@@ -506,25 +506,25 @@ mod rule_tests {
     #[test]
     fn comments_strings_and_longer_names_are_not_violations() {
         assert!(
-            lines_found("// tokio\n/* Instant::now() */ let random_tokio = \"tokio \\\" rand::random\";")
+            impure_lines("// tokio\n/* Instant::now() */ let random_tokio = \"tokio \\\" rand::random\";")
                 .is_empty()
         );
         assert!(
-            lines_found(
+            impure_lines(
                 "let a = r#\"std::thread \" \"#; let thread = 1; let c = '\"'; let net_share = b\"rand\";"
             )
             .is_empty()
         );
-        assert!(lines_found("fn f<'a>(x: &'a str) -> &'a str { x } // Instant\n").is_empty());
-        assert_eq!(lines_found("let quote = '\\''; let now = Instant::now();"), [1]);
+        assert!(impure_lines("fn f<'a>(x: &'a str) -> &'a str { x } // Instant\n").is_empty());
+        assert_eq!(impure_lines("let quote = '\\''; let now = Instant::now();"), [1]);
     }
 
     #[test]
     fn tests_are_exempt_but_the_code_after_them_is_not() {
         let code =
             "#[cfg(test)]\nmod tests {\n    use std::thread;\n    fn f() { if x {} }\n}\nuse std::thread;\n";
-        assert_eq!(lines_found(code), [6]);
-        assert_eq!(lines_found("#[cfg(test)]\nmod tests;\nuse tokio::net;\n"), [3]);
+        assert_eq!(impure_lines(code), [6]);
+        assert_eq!(impure_lines("#[cfg(test)]\nmod tests;\nuse tokio::net;\n"), [3]);
     }
 
     #[test]

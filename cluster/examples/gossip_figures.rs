@@ -97,13 +97,14 @@ fn main() {
         eprintln!("usage: gossip_figures NODES [loss] [spread] [crash] [threshold]");
         return;
     };
-    let parts: Vec<String> = args.collect();
-    let is_selected = |part: &str| {
-        parts.iter().any(|arg| arg.split(':').next() == Some(part))
-            || (parts.is_empty() && part != "threshold")
+    let measurements: Vec<String> = args.collect();
+    let is_selected = |measurement: &str| {
+        measurements.iter().any(|arg| arg.split(':').next() == Some(measurement))
+            || (measurements.is_empty() && measurement != "threshold")
     };
     let (mut scenario, started) = (Scenario::for_cluster_size(nodes), Instant::now());
-    let custom_loss = parts.iter().find_map(|part| part.strip_prefix("loss:")?.split_once(':'));
+    let custom_loss =
+        measurements.iter().find_map(|measurement| measurement.strip_prefix("loss:")?.split_once(':'));
     if let Some((percent, seconds)) = custom_loss.and_then(|(p, s)| Some((p.parse().ok()?, s.parse().ok()?)))
     {
         (scenario.loss_percents, scenario.loss_s) = (vec![percent], seconds);

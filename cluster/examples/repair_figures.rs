@@ -54,7 +54,7 @@ struct Cost {
     elapsed: Duration,
 }
 
-struct Pair {
+struct NodePair {
     nodes: [Node; 2],
     clock: u64,
     now: MonoMicros,
@@ -62,8 +62,8 @@ struct Pair {
     key: fn(u64) -> String,
 }
 
-impl Pair {
-    fn new(keys: u64, key: fn(u64) -> String) -> Pair {
+impl NodePair {
+    fn new(keys: u64, key: fn(u64) -> String) -> NodePair {
         let member = |id| RingMember::new(NodeId(id), 150);
         let ring = Arc::new(Ring::build(&[member(1), member(2)], 2));
         let node = |id| {
@@ -75,7 +75,7 @@ impl Pair {
             let core = Repair::new(config, Arc::clone(&ring), VerifiedTimes::default(), MonoMicros(0));
             Node { store: Store::in_memory(), core, inbox: VecDeque::new(), pending_work: VecDeque::new() }
         };
-        let mut pair = Pair { nodes: [node(1), node(2)], clock: 1 << 32, now: MonoMicros(0), key };
+        let mut pair = NodePair { nodes: [node(1), node(2)], clock: 1 << 32, now: MonoMicros(0), key };
         for id in [0, 1] {
             pair.nodes[id].core.peer_up(NodeId(2 - id as u64));
             pair.put(id, 0..keys, 1);
@@ -116,7 +116,7 @@ impl Pair {
                 let mut effects = Vec::new();
                 self.clock += 1;
                 let (now, clock, node) = (self.now, Hlc(self.clock), &mut self.nodes[id]);
-                node.core.step(now, clock, &mut effects);
+                node.core.tick(now, clock, &mut effects);
                 while let Some(bytes) = node.inbox.pop_front() {
                     node.core.receive(now, clock, NodeId(2 - id as u64), &bytes, &mut effects).unwrap();
                 }
@@ -207,11 +207,11 @@ fn predicted_bytes(
     // Each range that differs is split, and the digests of its subranges are sent, until the ranges are
     // small.
     while keys_per_range > 8.0 {
-        let parts = (keys_per_range / 4.0).floor().clamp(2.0, 16.0);
+        let subranges = (keys_per_range / 4.0).floor().clamp(2.0, 16.0);
         let ranges = keys / keys_per_range * difference_probability(keys_per_range);
-        let count_bytes = if keys_per_range / parts >= 128.0 { 2.0 } else { 1.0 };
-        bytes += ranges * (7.0 + parts * (8.0 + count_bytes));
-        keys_per_range /= parts;
+        let count_bytes = if keys_per_range / subranges >= 128.0 { 2.0 } else { 1.0 };
+        bytes += ranges * (7.0 + subranges * (8.0 + count_bytes));
+        keys_per_range /= subranges;
     }
     // For each small range that differs, the peer lists its keys: the differing key, plus the average number
     // of keys in a range.
@@ -220,8 +220,8 @@ fn predicted_bytes(
         * (5.0 + 2.0 + 32.0 * (keys_per_range + 1.0));
     // For each differing key: the request for its record, the record with the key and value, and the record's
     // share of the message overhead.
-    let record = 1.0 + 1.0 + 17.0 + 1.0 + 19.0 + VALUE.len() as f64;
-    bytes + differing_keys * (7.0 + 8.0 + record + 1.0)
+    let record_bytes = 1.0 + 1.0 + 17.0 + 1.0 + 19.0 + VALUE.len() as f64;
+    bytes + differing_keys * (7.0 + 8.0 + record_bytes + 1.0)
 }
 
 fn format_bytes(bytes: f64) -> String {
@@ -253,7 +253,7 @@ fn main() {
 }
 
 fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: SessionShape) {
-    let mut pair = Pair::new(keys, key);
+    let mut pair = NodePair::new(keys, key);
     let started = Instant::now();
     assert_eq!(pair.digests()[0], pair.digests()[1]);
     println!("hashing took {:.1} s for both nodes", started.elapsed().as_secs_f64());

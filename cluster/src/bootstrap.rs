@@ -183,12 +183,14 @@ impl Bootstrap {
             };
         }
         let me = self.options.member.id;
-        match self.core(now) {
+        match self.required_nodes(now) {
             Err(reason) => reason,
             Ok(None) => WaitReason::Invitation,
-            Ok(Some(core)) => match core.first() {
+            Ok(Some(required_nodes)) => match required_nodes.first() {
                 Some(&lowest) if lowest != me => WaitReason::Proposal { from: lowest },
-                _ => WaitReason::Settling { nodes: core.len() + self.optional_nodes(now, &core).len() },
+                _ => WaitReason::Settling {
+                    nodes: required_nodes.len() + self.optional_nodes(now, &required_nodes).len(),
+                },
             },
         }
     }
@@ -375,17 +377,17 @@ impl Bootstrap {
         }
     }
 
-    fn core(&self, now: MonoMicros) -> Result<Option<BTreeSet<NodeId>>, WaitReason> {
-        self.view.core(now, self.options.member.id, &self.seeds, self.options.replication_factor)
+    fn required_nodes(&self, now: MonoMicros) -> Result<Option<BTreeSet<NodeId>>, WaitReason> {
+        self.view.required_nodes(now, self.options.member.id, &self.seeds, self.options.replication_factor)
     }
 
     /// The reachable fresh nodes that are not required, but are also invited to the new cluster.
-    fn optional_nodes(&self, now: MonoMicros, core: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    fn optional_nodes(&self, now: MonoMicros, required_nodes: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         self.view
             .recent_statuses(now)
             .filter(|status| status.replication_factor == self.options.replication_factor)
             .map(|status| status.member.id)
-            .filter(|node| !core.contains(node) && !self.skipped_until.contains_key(node))
+            .filter(|node| !required_nodes.contains(node) && !self.skipped_until.contains_key(node))
             .collect()
     }
 

@@ -193,9 +193,9 @@ impl Evictor {
             self.status.is_over_limit &= limit.bytes > 0;
             self.status.bytes = 0;
         }
-        let headroom =
+        let write_allowance =
             limit.bytes.saturating_sub(self.remaining_bytes).max(limit.bytes / WRITE_TRIGGER_DIVISOR);
-        let is_due = bytes_written - self.written_at_round_start > headroom
+        let is_due = bytes_written - self.written_at_round_start > write_allowance
             || self.next_round_at.is_none_or(|next_round_at| next_round_at <= now.mono);
         if self.round.is_none() && limit.bytes > 0 && is_due {
             self.written_at_round_start = bytes_written;
@@ -262,9 +262,9 @@ impl Evictor {
 
     /// Records how many of the victims were deleted. A victim is not deleted if it has been written since it
     /// was sampled, or if too few of its replicas are alive.
-    pub fn on_evicted(&mut self, keys: u64) {
+    pub fn on_evicted(&mut self, deleted_count: u64) {
         self.is_waiting = false;
-        self.status.evicted += keys;
+        self.status.evicted += deleted_count;
     }
 
     /// The current statistics.

@@ -121,14 +121,14 @@ pub struct SubscriptionLimitError;
 /// A node's pub/sub routing state. See the [module](self).
 #[derive(Default)]
 pub struct PubSubRouter {
-    route: PubSubRoute,
+    view: RoutingView,
     local: LocalSubscriptions,
     remote: RemoteSubscriptions,
 }
 
 /// A node's view of the cluster, as far as it is needed to route messages: its own ID, and the ring, which
 /// determines the replicas of each channel.
-pub struct PubSubRoute {
+pub struct RoutingView {
     /// This node.
     pub local_node: NodeId,
     pub ring: Arc<Ring>,
@@ -136,13 +136,13 @@ pub struct PubSubRoute {
     pub epoch: u64,
 }
 
-impl Default for PubSubRoute {
-    fn default() -> PubSubRoute {
-        PubSubRoute { local_node: NodeId(0), ring: Arc::new(Ring::empty()), epoch: 0 }
+impl Default for RoutingView {
+    fn default() -> RoutingView {
+        RoutingView { local_node: NodeId(0), ring: Arc::new(Ring::empty()), epoch: 0 }
     }
 }
 
-impl PubSubRoute {
+impl RoutingView {
     /// All members of the ring except this node.
     fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.ring.members().iter().copied().filter(|node| *node != self.local_node)
@@ -151,29 +151,29 @@ impl PubSubRoute {
 
 impl PubSubRouter {
     /// Replaces the routing view, when the node learns of its first ring or of a new one.
-    pub fn set_route(&mut self, route: PubSubRoute) {
-        self.route = route;
-        self.remote.update_unsynced(&self.route);
+    pub fn set_view(&mut self, view: RoutingView) {
+        self.view = view;
+        self.remote.update_unsynced(&self.view);
     }
 
     /// The epoch of the ring that this router uses.
     pub fn epoch(&self) -> u64 {
-        self.route.epoch
+        self.view.epoch
     }
 
     /// The nodes that track the subscribers of channel `name`, in order of preference. Empty until there is a
     /// ring.
     pub fn replicas(&self, name: &[u8]) -> &[NodeId] {
-        self.route.ring.replicas(slot_of(name))
+        self.view.ring.replicas(slot_of(name))
     }
 
     /// The other nodes to which this node must announce its subscriber count for `name`.
     pub fn announcement_targets(&self, kind: SubscriptionKind, name: &[u8]) -> Vec<NodeId> {
         match kind {
-            SubscriptionKind::Pattern => self.route.peers().collect(),
+            SubscriptionKind::Pattern => self.view.peers().collect(),
             SubscriptionKind::Channel | SubscriptionKind::Shard => {
                 let replicas = self.replicas(name).iter().copied();
-                replicas.filter(|node| *node != self.route.local_node).collect()
+                replicas.filter(|node| *node != self.view.local_node).collect()
             }
         }
     }
@@ -201,12 +201,12 @@ impl PubSubRouter {
 
     /// The channels or patterns of `kind` that this node's clients subscribe to and whose names match the
     /// glob `pattern`.
-    pub fn matching_names(&self, kind: SubscriptionKind, pattern: &[u8]) -> Vec<ChannelName> {
+    pub fn subscribed_names_matching(&self, kind: SubscriptionKind, pattern: &[u8]) -> Vec<ChannelName> {
         self.local.names(kind, pattern)
     }
 
     /// The number of distinct channels, patterns and shard channels that this node's clients subscribe to.
-    pub fn counts(&self) -> ByKind<usize> {
+    pub fn subscribed_name_counts(&self) -> ByKind<usize> {
         self.local.counts()
     }
 
@@ -231,10 +231,10 @@ impl PubSubRouter {
         let clients = local.iter().map(|group| group.subscribers.len()).sum();
         let mut recipients = Recipients { clients, nodes: Vec::new(), local };
         self.remote.add_recipients(&mut recipients, kind, channel);
-        if self.replicas(channel).contains(&self.route.local_node) {
+        if self.replicas(channel).contains(&self.view.local_node) {
             recipients.nodes.extend(self.remote.unsynced());
         } else {
-            recipients.nodes.extend(self.route.peers().chain(self.remote.announcing_nodes()));
+            recipients.nodes.extend(self.view.peers().chain(self.remote.announcing_nodes()));
         }
         recipients.nodes.sort_unstable();
         recipients.nodes.dedup();
@@ -262,17 +262,17 @@ impl PubSubRouter {
     ) {
         let is_relevant =
             |kind, name: &[u8]| kind == SubscriptionKind::Pattern || self.replicas(name).contains(&to);
-        let mut is_sent = send(&PubSubMessage::ResyncStart);
+        let mut can_send = send(&PubSubMessage::ResyncStart);
         self.local.for_each(|kind, name, subscribers| {
-            if is_sent && is_relevant(kind, name) {
+            if can_send && is_relevant(kind, name) {
                 let delta = subscribers.iter().filter(|subscriber| is_on_worker(**subscriber)).count();
                 let delta = i32::try_from(delta).unwrap_or(i32::MAX);
-                is_sent = delta == 0
+                can_send = delta == 0
                     || send(&PubSubMessage::SubscriberDelta { topic: Topic::new(kind, name), delta });
             }
         });
-        if is_sent {
-            send(&PubSubMessage::ResyncEnd { epoch: self.route.epoch, worker, workers });
+        if can_send {
+            send(&PubSubMessage::ResyncEnd { epoch: self.view.epoch, worker, workers });
         }
     }
 
@@ -281,13 +281,13 @@ impl PubSubRouter {
     pub fn apply(&mut self, source: AnnouncementSource, from: NodeId, message: &PubSubMessage<'_>) {
         self.remote.apply(source, from, message);
         if matches!(message, PubSubMessage::ResyncStart | PubSubMessage::ResyncEnd { .. }) {
-            self.remote.update_unsynced(&self.route);
+            self.remote.update_unsynced(&self.view);
         }
     }
 
     /// Drops the announcements received over the link `source`, because that link has closed.
     pub fn remove_source(&mut self, source: AnnouncementSource) {
         self.remote.remove_source(source);
-        self.remote.update_unsynced(&self.route);
+        self.remote.update_unsynced(&self.view);
     }
 }

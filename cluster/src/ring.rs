@@ -268,7 +268,7 @@ impl Ring {
     /// `CLUSTER NODES`.
     #[must_use]
     pub fn primary_ranges(&self) -> Vec<SlotRange<'_>> {
-        self.runs(|left, right| left.first() == right.first())
+        self.group_slots(|left, right| left.first() == right.first())
     }
 
     /// The maximal slot ranges with the same set of replicas, in ascending order.
@@ -277,7 +277,7 @@ impl Ring {
     /// There is a single range if the cluster is no larger than the replication factor.
     #[must_use]
     pub fn replica_set_ranges(&self) -> Vec<SlotRange<'_>> {
-        self.runs(|left, right| left.iter().all(|node| right.contains(node)))
+        self.group_slots(|left, right| left.iter().all(|node| right.contains(node)))
     }
 
     /// How much of the ring `node` holds.
@@ -292,17 +292,17 @@ impl Ring {
     }
 
     /// Groups adjacent slots into ranges for as long as `is_same` holds for their preference lists.
-    fn runs(&self, is_same: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Vec<SlotRange<'_>> {
-        let mut runs: Vec<SlotRange<'_>> = Vec::new();
+    fn group_slots(&self, is_same: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Vec<SlotRange<'_>> {
+        let mut group_slots: Vec<SlotRange<'_>> = Vec::new();
         for slot in 0..SLOTS {
             let replicas = self.replicas(slot);
-            match runs.last_mut() {
+            match group_slots.last_mut() {
                 Some(run) if is_same(run.replicas, replicas) => run.last = slot,
                 _ if replicas.is_empty() => {}
-                _ => runs.push(SlotRange { first: slot, last: slot, replicas }),
+                _ => group_slots.push(SlotRange { first: slot, last: slot, replicas }),
             }
         }
-        runs
+        group_slots
     }
 
     /// Walks the vnodes once around the ring, clockwise from `slot`. For each vnode, yields the index of its

@@ -28,7 +28,7 @@ const INVALIDATION_OVERHEAD_BYTES: usize = 32;
 /// When a member stops reporting its writes, all entries must be invalidated. If the table has at most this
 /// many entries, clients receive one invalidation per key. Otherwise each client is told to discard its whole
 /// cache.
-const NAMED_INVALIDATIONS_MAX: usize = 1 << 16;
+const PER_KEY_INVALIDATIONS_MAX: usize = 1 << 16;
 /// Key names up to this length need no size accounting, because the limit on the number of entries bounds
 /// their memory.
 const UNCOUNTED_NAME_BYTES_MAX: usize = 128;
@@ -97,7 +97,7 @@ struct Entry {
     /// the client may not cache the value.
     name: Vec<u8>,
     /// The number of reads of the key by this client that are in flight.
-    reads: usize,
+    reads_in_flight: usize,
     /// The version of the newest write since the first of those reads began.
     newest_write: Version,
     /// The value that the client has cached, if any.
@@ -161,9 +161,9 @@ impl TrackingTable {
         let new_entry = || {
             let name = if fits { key.key.to_vec() } else { Vec::new() };
             self.long_names_bytes += long_name_bytes(&name);
-            Entry { name, reads: 0, newest_write, cached: None }
+            Entry { name, reads_in_flight: 0, newest_write, cached: None }
         };
-        self.entries.entry(id).or_insert_with(new_entry).reads += 1;
+        self.entries.entry(id).or_insert_with(new_entry).reads_in_flight += 1;
         // Entries are ordered by key hash, so the entry after this one is effectively a random entry to
         // evict.
         let next = || self.entries.range((Excluded(id), Unbounded)).next().or(self.entries.first_key_value());
@@ -191,8 +191,8 @@ impl TrackingTable {
         let version = record.filter(|record| record.is_register_only()).map_or(Version::ZERO, Record::base);
         let is_fresh =
             record.is_some() && (entry.newest_write == Version::ZERO || entry.newest_write <= version);
-        entry.reads = entry.reads.saturating_sub(1);
-        if entry.reads == 0 {
+        entry.reads_in_flight = entry.reads_in_flight.saturating_sub(1);
+        if entry.reads_in_flight == 0 {
             entry.newest_write = Version::ZERO;
         }
         self.set_cached(
@@ -211,8 +211,8 @@ impl TrackingTable {
     ) -> Vec<Invalidation> {
         self.is_up_to_date = notifications.is_up_to_date;
         let Some(changes) = &notifications.changes else {
-            let by_name = !self.is_up_to_date && self.entries.len() <= NAMED_INVALIDATIONS_MAX;
-            return if by_name { self.invalidate_by_name() } else { self.invalidate_all() };
+            let is_key_by_key = !self.is_up_to_date && self.entries.len() <= PER_KEY_INVALIDATIONS_MAX;
+            return if is_key_by_key { self.invalidate_key_by_key() } else { self.invalidate_all() };
         };
         let changes = changes.iter().map(|KeyChange { db, key, version }| (KeyRef::new(*db, key), *version));
         let mut invalidations = self.on_writes(changes);
@@ -238,9 +238,9 @@ impl TrackingTable {
     ) -> Vec<Invalidation> {
         let (mut invalidations, mut bytes) = (Vec::new(), 0);
         for (key, version) in changes {
-            let of_key = self.on_write(key, version);
-            bytes += of_key.len() * (INVALIDATION_OVERHEAD_BYTES + key.key.len());
-            invalidations.extend(of_key);
+            let key_invalidations = self.on_write(key, version);
+            bytes += key_invalidations.len() * (INVALIDATION_OVERHEAD_BYTES + key.key.len());
+            invalidations.extend(key_invalidations);
             if bytes > INVALIDATION_BYTES_MAX {
                 let earlier = invalidations.iter().map(|earlier| earlier.client);
                 let clients: BTreeSet<ClientId> = self
@@ -261,7 +261,7 @@ impl TrackingTable {
         let ids = (hash, ClientId(u128::MIN))..=(hash, ClientId(u128::MAX));
         let mut stale = Vec::new();
         for (&id, entry) in self.entries.range_mut(ids) {
-            if entry.reads > 0 {
+            if entry.reads_in_flight > 0 {
                 entry.newest_write = entry.newest_write.max(version);
             }
             if entry.cached.is_some_and(|cached| cached.version < version) {
@@ -291,7 +291,7 @@ impl TrackingTable {
         self.expiring.clear();
         self.entries.retain(|_, entry| {
             (entry.newest_write, entry.cached) = (UNKNOWN_VERSION, None);
-            entry.reads > 0
+            entry.reads_in_flight > 0
         });
         self.long_names_bytes = self.entries.values().map(|entry| long_name_bytes(&entry.name)).sum();
         clients.into_iter().map(Invalidation::all).collect()
@@ -301,10 +301,10 @@ impl TrackingTable {
     /// node-redis client library. When it receives an invalidation of the whole cache, it discards only the
     /// replies that it has already processed. A reply that arrived just before that invalidation and is
     /// processed after it would therefore stay cached.
-    fn invalidate_by_name(&mut self) -> Vec<Invalidation> {
+    fn invalidate_key_by_key(&mut self) -> Vec<Invalidation> {
         let cached = self.entries.iter().filter(|(_, entry)| entry.cached.is_some());
-        let named = cached.map(|(&(_, client), entry)| Invalidation::key(client, entry.name.clone()));
-        let invalidations = named.chain(self.prefixes.keys().copied().map(Invalidation::all)).collect();
+        let per_key = cached.map(|(&(_, client), entry)| Invalidation::key(client, entry.name.clone()));
+        let invalidations = per_key.chain(self.prefixes.keys().copied().map(Invalidation::all)).collect();
         self.invalidate_all();
         invalidations
     }
@@ -315,7 +315,7 @@ impl TrackingTable {
         let entry = self.entries.get_mut(&id)?;
         let previous = std::mem::replace(&mut entry.cached, cached);
         let key = previous.map(|_| entry.name.clone());
-        if cached.is_none() && entry.reads == 0 {
+        if cached.is_none() && entry.reads_in_flight == 0 {
             self.long_names_bytes -= long_name_bytes(&entry.name);
             self.entries.remove(&id);
         }
@@ -413,9 +413,9 @@ mod tests {
     }
 
     #[test]
-    fn a_large_table_is_invalidated_without_names() {
+    fn a_large_table_is_invalidated_as_a_whole_instead_of_key_by_key() {
         let table = &mut up_to_date_table();
-        for number in 0..=NAMED_INVALIDATIONS_MAX {
+        for number in 0..=PER_KEY_INVALIDATIONS_MAX {
             let name = number.to_string();
             let key = KeyRef::new(0, name.as_bytes());
             table.begin_read(key, ClientId(1), usize::MAX);

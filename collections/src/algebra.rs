@@ -15,7 +15,7 @@ use crate::{CollectionError, CollectionReply, KeyPositions, KeyWriteSet, MultiKe
 pub(crate) const COMMANDS: &[MultiKeyCommand] = &[
     MultiKeyCommand { name: "sinter", keys: all_sources, run: sinter },
     MultiKeyCommand { name: "sinterstore", keys: destination_and_sources, run: sinterstore },
-    MultiKeyCommand { name: "sintercard", keys: numkeys_positions, run: sintercard },
+    MultiKeyCommand { name: "sintercard", keys: key_positions_from_numkeys, run: sintercard },
     MultiKeyCommand { name: "sunion", keys: all_sources, run: sunion },
     MultiKeyCommand { name: "sunionstore", keys: destination_and_sources, run: sunionstore },
     MultiKeyCommand { name: "sdiff", keys: all_sources, run: sdiff },
@@ -86,7 +86,7 @@ fn store_as_set<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResul
 }
 
 /// Finds the positions of the keys in arguments of the form `numkeys key … [options]`.
-fn numkeys_positions(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+fn key_positions_from_numkeys(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
     let (numkeys, rest) = args.split_first().ok_or(CollectionError::SYNTAX)?;
     let numkeys = at_least(1, numkeys, "ERR numkeys should be greater than 0")?;
     if numkeys > rest.len() {

@@ -330,7 +330,7 @@ impl Search {
         };
         let count = self.count.unwrap_or(usize::MAX);
         let scan_limit = if self.is_any { count } else { usize::MAX };
-        let (mut cells, center_cell) = (shape.cells(center), shape.center_cell(center));
+        let (mut cells, center_cell) = (shape.covering_cells(center), shape.center_cell(center));
         // Like Redis, start with the geohash cell that contains the center. The order of the cells determines
         // which members `ANY` returns, and the order of an unsorted reply.
         cells.sort_by_key(|cell| cell.end <= center_cell.start || center_cell.end <= cell.start);
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn searches_wrap_around_the_date_line() {
+    fn searches_wrap_around_the_antimeridian() {
         let lines = "
             geoadd key 180 0 east -180 0 west 179.99 0 near 179 0 far = 4
             geosearch key FROMLONLAT -179.99 0 BYRADIUS 3 km ASC = [west east near]";

@@ -117,24 +117,23 @@ impl Shape {
 
     /// The score ranges, in ascending order, of at most [`CELLS_MAX`] geohash cells that together cover the
     /// shape.
-    pub(crate) fn cells(self, center: Point) -> Vec<Range<f64>> {
+    pub(crate) fn covering_cells(self, center: Point) -> Vec<Range<f64>> {
         let bounding_box = self.bounds(center);
         // Start with one cell for the whole map. Repeatedly split each cell into four and keep the quarters
         // that overlap the bounding box, until there would be too many. A cell is represented by its score
         // prefix. The maximum longitude or latitude has the step number `STEPS`, which does not fit in `BITS`
         // bits, so start with one extra bit.
-        let (mut squares, mut lower_bits) = (vec![0], BITS + 1);
+        let (mut cells, mut lower_bits) = (vec![0], BITS + 1);
         while let Some(bits) = lower_bits.checked_sub(1) {
-            let quarters = squares.iter().flat_map(|square| (0..4).map(move |quarter| square << 2 | quarter));
-            let overlapping: Vec<u64> =
-                quarters.filter(|square| bounding_box.overlaps(*square, bits)).collect();
+            let quarters = cells.iter().flat_map(|cell| (0..4).map(move |quarter| cell << 2 | quarter));
+            let overlapping: Vec<u64> = quarters.filter(|cell| bounding_box.overlaps(*cell, bits)).collect();
             if overlapping.len() > CELLS_MAX {
                 break;
             }
-            (squares, lower_bits) = (overlapping, bits);
+            (cells, lower_bits) = (overlapping, bits);
         }
-        let score = |square: u64| (square << (2 * lower_bits)) as f64;
-        squares.into_iter().map(|square| score(square)..score(square + 1)).collect()
+        let score = |cell: u64| (cell << (2 * lower_bits)) as f64;
+        cells.into_iter().map(|cell| score(cell)..score(cell + 1)).collect()
     }
 
     /// The score range of the geohash cell around `center` in which Redis starts its search. The cell is
@@ -151,8 +150,8 @@ impl Shape {
         let latitude = center.latitude.abs();
         let extra_levels = 1 + u32::from(latitude > 66.0) + u32::from(latitude > 80.0);
         let lower_bits = 2 * (BITS - halvings.saturating_sub(extra_levels).clamp(1, BITS));
-        let square = truncate_to_u64(center.score()) >> lower_bits;
-        (square << lower_bits) as f64..((square + 1) << lower_bits) as f64
+        let cell = truncate_to_u64(center.score()) >> lower_bits;
+        (cell << lower_bits) as f64..((cell + 1) << lower_bits) as f64
     }
 
     /// The bounding box of the shape.
@@ -175,9 +174,9 @@ impl Shape {
                 .then(|| (step(center - delta), step(center + delta)))
         };
         Bounds {
-            rows: steps(center.latitude, latitude_delta, LATITUDE_MAX),
+            latitudes: steps(center.latitude, latitude_delta, LATITUDE_MAX),
             // Longitude wraps around at the antimeridian.
-            columns: [-360.0, 0.0, 360.0]
+            longitudes: [-360.0, 0.0, 360.0]
                 .map(|wrap_degrees| steps(center.longitude + wrap_degrees, longitude_delta, LONGITUDE_MAX)),
         }
     }
@@ -187,22 +186,22 @@ impl Shape {
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
     /// The range of latitudes, or `None` if it is off the map.
-    rows: Option<(u64, u64)>,
+    latitudes: Option<(u64, u64)>,
     /// The range of longitudes, shifted by -360°, 0° and 360° to cover a box that crosses the antimeridian. A
     /// shifted range that is off the map is `None`.
-    columns: [Option<(u64, u64)>; 3],
+    longitudes: [Option<(u64, u64)>; 3],
 }
 
 impl Bounds {
     /// Whether the box overlaps the geohash cell `cell`, which is given as a score prefix: a score without
     /// the `lower_bits` lowest bits of each coordinate.
-    fn overlaps(&self, square: u64, lower_bits: u32) -> bool {
+    fn overlaps(&self, cell: u64, lower_bits: u32) -> bool {
         let is_in_range = |bits: u64, steps: Option<(u64, u64)>| {
             let number = u64::from(gather(bits));
             steps.is_some_and(|(first, last)| (first >> lower_bits..=last >> lower_bits).contains(&number))
         };
-        is_in_range(square, self.rows)
-            && self.columns.iter().any(|columns| is_in_range(square >> 1, *columns))
+        is_in_range(cell, self.latitudes)
+            && self.longitudes.iter().any(|longitudes| is_in_range(cell >> 1, *longitudes))
     }
 }
 
@@ -246,7 +245,7 @@ mod tests {
             let size = 10f64.powf(size);
             let shape =
                 if is_circle { Shape::Circle { radius: size } } else { Shape::Rectangle { width: size, height: size } };
-            let cells = shape.cells(center);
+            let cells = shape.covering_cells(center);
             prop_assert!(cells.len() <= CELLS_MAX && cells.is_sorted_by(|one, next| one.end <= next.start));
             for point in [point, near, mirrored, center] {
                 let score = point.score();
@@ -259,7 +258,7 @@ mod tests {
     #[test]
     fn a_small_search_reads_a_small_score_range() {
         let center = Point { longitude: 13.4, latitude: 52.5 };
-        let cells = Shape::Circle { radius: 1000.0 }.cells(center);
+        let cells = Shape::Circle { radius: 1000.0 }.covering_cells(center);
         let fraction_read: f64 =
             cells.iter().map(|cell| cell.end - cell.start).sum::<f64>() / (STEPS * STEPS);
         assert!(fraction_read < 1e-7, "{fraction_read}");

@@ -50,7 +50,7 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
             continue;
         }
         let step = match text {
-            [byte, after @ ..] => match_token(pattern, *byte).map(|rest| (rest, after)),
+            [byte, after @ ..] => match_item(pattern, *byte).map(|rest| (rest, after)),
             [] if pattern.is_empty() => return true,
             [] => return false,
         };
@@ -79,7 +79,7 @@ fn skip_stars(pattern: &[u8]) -> &[u8] {
 
 /// Matches `byte` against the first item of `pattern`: a `?`, a class, or a literal byte that may be escaped.
 /// The item must not be a star. Returns the rest of the pattern on success.
-fn match_token(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+fn match_item(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [] => None,
         [b'?', rest @ ..] => Some(rest),

@@ -67,14 +67,14 @@ pub(crate) fn sample_distinct(key: &mut KeyWriteSet, kind: ElementKind, count: u
         return key.random(kind).into_iter().collect();
     }
     // Floyd's sampling algorithm (Bentley, Programming Pearls 1987).
-    let mut ranks = BTreeSet::new();
+    let mut indexes = BTreeSet::new();
     for last in length - count..length {
-        let rank = key.random_below(last + 1);
-        if !ranks.insert(rank) {
-            ranks.insert(last);
+        let index = key.random_below(last + 1);
+        if !indexes.insert(index) {
+            indexes.insert(last);
         }
     }
-    ranks.into_iter().filter_map(|rank| key.iter(kind, rank).next().cloned()).collect()
+    indexes.into_iter().filter_map(|index| key.iter(kind, index).next().cloned()).collect()
 }
 
 /// Samples `draws` elements with replacement. Returns no elements if the collection is empty. Fails if the

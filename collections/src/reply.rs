@@ -131,27 +131,27 @@ impl CollectionReply {
 
 /// Decodes one reply from the start of `rest`, and advances `rest` past it. The reply may be nested at most
 /// `levels_left` deep.
-fn take_reply(rest: &mut &[u8], depth: usize) -> Option<CollectionReply> {
+fn take_reply(rest: &mut &[u8], levels_left: usize) -> Option<CollectionReply> {
     let (&code, after) = rest.split_first()?;
     *rest = after;
     Some(match code {
         0 => CollectionReply::Nil,
         1 => CollectionReply::NilArray,
         2 => CollectionReply::Ok,
-        3 => CollectionReply::Integer(i64::from_le_bytes(take_word(rest)?)),
+        3 => CollectionReply::Integer(i64::from_le_bytes(take_eight_bytes(rest)?)),
         4 | 10 => {
             let length = take_length(rest)?;
             let (bytes, after) = rest.split_at_checked(length)?;
             *rest = after;
             if code == 4 { CollectionReply::bytes(bytes) } else { CollectionReply::Decimal(bytes.to_vec()) }
         }
-        5 => CollectionReply::Double(f64::from_le_bytes(take_word(rest)?)),
+        5 => CollectionReply::Double(f64::from_le_bytes(take_eight_bytes(rest)?)),
         6..=9 => {
-            let (length, depth) = (take_length(rest)?, depth.checked_sub(1)?);
+            let (length, levels_left) = (take_length(rest)?, levels_left.checked_sub(1)?);
             let mut items = Vec::new();
             // Each item consumes at least one byte, so the input size bounds this loop.
             for _ in 0..length {
-                items.push(take_reply(rest, depth)?);
+                items.push(take_reply(rest, levels_left)?);
             }
             match code {
                 6 => CollectionReply::Array(items),
@@ -164,7 +164,7 @@ fn take_reply(rest: &mut &[u8], depth: usize) -> Option<CollectionReply> {
     })
 }
 
-fn take_word(rest: &mut &[u8]) -> Option<[u8; 8]> {
+fn take_eight_bytes(rest: &mut &[u8]) -> Option<[u8; 8]> {
     let (word, after) = rest.split_first_chunk::<8>()?;
     *rest = after;
     Some(*word)

@@ -56,9 +56,9 @@ fn scan(
         (start_id.map_or(length, |start_id| key.rank_of(ElementId { kind, raw: start_id })), options.count)
     };
     let (mut elements, mut returned) = (key.iter(kind, from).peekable(), Vec::new());
-    let (mut examined, mut last) = (0, 0);
-    while let Some(element) = elements.next_if(|next| examined < count || cursor_of(next) == last) {
-        (examined, last) = (examined + 1, cursor_of(element));
+    let (mut examined, mut last_cursor) = (0, 0);
+    while let Some(element) = elements.next_if(|next| examined < count || cursor_of(next) == last_cursor) {
+        (examined, last_cursor) = (examined + 1, cursor_of(element));
         if options.pattern.is_none_or(|pattern| glob::matches(pattern, element.name())) {
             returned.push(CollectionReply::bytes(element.name()));
             returned.extend(value_of(element).map(CollectionReply::Bytes));

@@ -19,12 +19,12 @@ pub(crate) fn text(score: f64) -> Vec<u8> {
     let decimals = digits.split_once('.').map_or(0, |(_, decimals)| decimals.len());
     // The power of ten that the last digit stands for: -9 in the example above.
     let last_digit_exponent = exponent - i32::try_from(decimals).unwrap_or_default();
-    let is_plain = if last_digit_exponent < 0 {
+    let omits_exponent = if last_digit_exponent < 0 {
         last_digit_exponent > -7 || exponent.abs() < 4
     } else {
         last_digit_exponent < 8
     };
-    let text = if is_plain { score.to_string() } else { format!("{digits}e{exponent:+}") };
+    let text = if omits_exponent { score.to_string() } else { format!("{digits}e{exponent:+}") };
     text.into_bytes()
 }
 

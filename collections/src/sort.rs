@@ -208,7 +208,7 @@ impl SortOptions {
 impl SortResult {
     /// The memory that `GET` options add to [`SortResult::lookups`] and [`SortResult::values`], in bytes,
     /// excluding the values that are looked up.
-    pub fn get_options_bytes(&self) -> usize {
+    pub fn bytes_for_get_options(&self) -> usize {
         let (count, element_bytes) = (self.elements.len(), self.elements.iter().map(Vec::len).sum());
         let bytes = self.get.iter().map(|get| match get {
             Get::Element => element_bytes,

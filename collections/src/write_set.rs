@@ -142,7 +142,7 @@ impl KeyWriteSet {
     }
 
     /// Whether the key holds no collection: it either holds a string or does not exist.
-    pub fn is_empty(&self) -> bool {
+    pub fn has_no_collection(&self) -> bool {
         self.elements.kind().is_none()
     }
 
@@ -155,7 +155,7 @@ impl KeyWriteSet {
 
     /// Whether the key does not exist.
     pub fn is_absent(&self) -> bool {
-        !self.is_string() && self.is_empty()
+        !self.is_string() && self.has_no_collection()
     }
 
     /// Sets the key's expiry, or removes it with `None`.
@@ -201,7 +201,7 @@ impl KeyWriteSet {
     /// # Errors
     /// Fails if the key holds something other than a valid HyperLogLog.
     pub fn sketch(&self) -> Result<Option<HyperLogLog>, CollectionError> {
-        if !self.is_empty() {
+        if !self.has_no_collection() {
             return Err(CollectionError::WRONG_TYPE);
         }
         let string = self.string.as_ref().and_then(|record| record.view(self.now())?.text());
@@ -340,10 +340,10 @@ impl KeyWriteSet {
 
     /// An element chosen uniformly at random.
     pub fn random(&mut self, kind: ElementKind) -> Option<Element> {
-        let (length, base_len) = (self.len(kind), self.elements.base_len(kind));
-        for _ in 0..if base_len == 0 { 0 } else { RANDOM_ATTEMPTS_MAX } {
-            let index = self.random_below(base_len);
-            if let Some(element) = self.elements.unchanged_base_element(kind, index) {
+        let (length, original_len) = (self.len(kind), self.elements.original_len(kind));
+        for _ in 0..if original_len == 0 { 0 } else { RANDOM_ATTEMPTS_MAX } {
+            let index = self.random_below(original_len);
+            if let Some(element) = self.elements.unchanged_original_element(kind, index) {
                 return Some(element.clone());
             }
         }
@@ -382,7 +382,7 @@ impl KeyWriteSet {
     pub fn push(&mut self, end: End, value: &[u8]) {
         let time_offset = self.env.now.0 << LIST_ID_TIME_SHIFT;
         let outermost = self.elements.outermost_position(end, self.env.actor);
-        let high = match end {
+        let new_position = match end {
             End::Right => LIST_MIDDLE
                 .saturating_add(time_offset)
                 .max(outermost.map_or(0, |last| last.saturating_add(1))),
@@ -390,8 +390,8 @@ impl KeyWriteSet {
                 .saturating_sub(time_offset)
                 .min(outermost.map_or(u64::MAX, |first| first.saturating_sub(1))),
         };
-        let position = u128::from(high) << 64 | u128::from(self.env.actor);
-        self.put_in_list(position, value);
+        let raw_id = u128::from(new_position) << 64 | u128::from(self.env.actor);
+        self.put_in_list(raw_id, value);
     }
 
     /// Replaces the value at `index` in a list. Returns whether that index exists.
@@ -405,9 +405,8 @@ impl KeyWriteSet {
 
     /// Inserts an element before `index` in a list, or appends it if there is no such index.
     pub fn insert(&mut self, index: usize, value: &[u8]) {
-        let position =
-            |index: usize| self.iter(ElementKind::List, index).next().map(|element| element.id.raw);
-        let (before, after) = (index.checked_sub(1).and_then(position), position(index));
+        let raw_id = |index: usize| self.iter(ElementKind::List, index).next().map(|element| element.id.raw);
+        let (before, after) = (index.checked_sub(1).and_then(raw_id), raw_id(index));
         let (Some(before), Some(after)) = (before, after) else {
             return self.push(if index == 0 { End::Left } else { End::Right }, value);
         };
@@ -418,8 +417,8 @@ impl KeyWriteSet {
         }
         // Another node may insert into the same gap concurrently. Add an offset that depends on the actor ID
         // to the midpoint, so that the two nodes choose different IDs.
-        let position = before + gap / 2 + u128::from(self.env.actor) % (gap / 4);
-        self.put_in_list(position, value);
+        let raw_id = before + gap / 2 + u128::from(self.env.actor) % (gap / 4);
+        self.put_in_list(raw_id, value);
     }
 
     /// *Relabels* the list elements around `index`: gives them new, evenly spaced IDs, so that there is room
@@ -433,17 +432,16 @@ impl KeyWriteSet {
             let first = index.saturating_sub(width);
             let moved: Vec<Element> = self.iter(ElementKind::List, first).take(width * 2).cloned().collect();
             let count = moved.len() as u128;
-            let position =
+            let raw_id =
                 |index: usize| self.iter(ElementKind::List, index).next().map(|element| element.id.raw);
             // The ID space beyond the ends of a list is effectively unlimited.
             let margin = (count + 1) * count * ID_GAP_MIN * 4;
-            let low = first.checked_sub(1).and_then(position);
-            let low = low
-                .or_else(|| position(0).map(|position| position.saturating_sub(margin)))
-                .unwrap_or_default();
-            let high = position(first + moved.len());
+            let low = first.checked_sub(1).and_then(raw_id);
+            let low =
+                low.or_else(|| raw_id(0).map(|raw_id| raw_id.saturating_sub(margin))).unwrap_or_default();
+            let high = raw_id(first + moved.len());
             let high = high
-                .or_else(|| position(length - 1).map(|position| position.saturating_add(margin)))
+                .or_else(|| raw_id(length - 1).map(|raw_id| raw_id.saturating_add(margin)))
                 .unwrap_or(u128::MAX);
             let gap = (high - low) / (count + 1);
             if gap < count * ID_GAP_MIN * 2 && moved.len() < length {
@@ -451,18 +449,18 @@ impl KeyWriteSet {
                 continue;
             }
             moved.iter().for_each(|element| self.elements.put(element.id, None, true));
-            let mut position = low + u128::from(self.env.actor) % gap.max(1);
+            let mut raw_id = low + u128::from(self.env.actor) % gap.max(1);
             for element in &moved {
-                position += gap;
-                self.put_in_list(position, element.value());
+                raw_id += gap;
+                self.put_in_list(raw_id, element.value());
             }
             return;
         }
     }
 
     /// Creates or overwrites the list element whose ID is `raw_id`.
-    fn put_in_list(&mut self, position: u128, value: &[u8]) {
-        self.put_by_id(ElementId { kind: ElementKind::List, raw: position }, b"", value);
+    fn put_in_list(&mut self, raw_id: u128, value: &[u8]) {
+        self.put_by_id(ElementId { kind: ElementKind::List, raw: raw_id }, b"", value);
     }
 }
 

@@ -7,19 +7,19 @@ use gyre_protocol::{Limits, Parsed, Parser, Resp, Writer};
 use redis_protocol::resp2;
 
 /// The number of requests in one read buffer, as a pipelining client sends them.
-const PIPELINE: usize = 16;
+const PIPELINE_DEPTH: usize = 16;
 
 /// Named pipelines of the requests that `redis-benchmark -d 64` sends (64-byte values).
-fn streams() -> [(&'static str, Vec<u8>); 3] {
+fn pipelines() -> [(&'static str, Vec<u8>); 3] {
     let set = format!("*3\r\n$3\r\nSET\r\n$16\r\nkey:000000000001\r\n$64\r\n{}\r\n", "x".repeat(64));
     [
-        ("set", set.repeat(PIPELINE).into_bytes()),
-        ("get", "*2\r\n$3\r\nGET\r\n$16\r\nkey:000000000001\r\n".repeat(PIPELINE).into_bytes()),
-        ("inline", "PING\r\n".repeat(PIPELINE).into_bytes()),
+        ("set", set.repeat(PIPELINE_DEPTH).into_bytes()),
+        ("get", "*2\r\n$3\r\nGET\r\n$16\r\nkey:000000000001\r\n".repeat(PIPELINE_DEPTH).into_bytes()),
+        ("inline", "PING\r\n".repeat(PIPELINE_DEPTH).into_bytes()),
     ]
 }
 
-fn drain(parser: &mut Parser, stream: &[u8]) {
+fn parse_all(parser: &mut Parser, stream: &[u8]) {
     let mut rest = stream;
     while let Ok(Parsed::Request { consumed }) = parser.parse(black_box(rest), &Limits::DEFAULT) {
         black_box(parser.args(rest).arg(1));
@@ -29,11 +29,11 @@ fn drain(parser: &mut Parser, stream: &[u8]) {
 
 fn requests(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("request");
-    group.throughput(Throughput::Elements(PIPELINE as u64));
-    for (name, stream) in streams() {
+    group.throughput(Throughput::Elements(PIPELINE_DEPTH as u64));
+    for (name, stream) in pipelines() {
         let mut parser = Parser::new();
         group.bench_function(BenchmarkId::new("gyre", name), |bencher| {
-            bencher.iter(|| drain(&mut parser, &stream));
+            bencher.iter(|| parse_all(&mut parser, &stream));
         });
         if name != "inline" {
             group.bench_function(BenchmarkId::new("redis-protocol", name), |bencher| {
@@ -52,7 +52,7 @@ fn requests(criterion: &mut Criterion) {
 
 fn replies(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("reply");
-    group.throughput(Throughput::Elements(PIPELINE as u64));
+    group.throughput(Throughput::Elements(PIPELINE_DEPTH as u64));
     let value = [b'x'; 64];
     let mut out = Vec::with_capacity(64 << 10);
     let mut bench = |name: &str, write: &dyn Fn(&mut Writer<'_>)| {
@@ -60,7 +60,7 @@ fn replies(criterion: &mut Criterion) {
             bencher.iter(|| {
                 out.clear();
                 let mut writer = Writer::new(&mut out, Resp::Two);
-                for _ in 0..PIPELINE {
+                for _ in 0..PIPELINE_DEPTH {
                     write(&mut writer);
                 }
                 black_box(out.len());
@@ -74,7 +74,7 @@ fn replies(criterion: &mut Criterion) {
         let frame = resp2::types::OwnedFrame::BulkString(value.to_vec());
         let mut out = vec![0; 128];
         bencher.iter(|| {
-            for _ in 0..PIPELINE {
+            for _ in 0..PIPELINE_DEPTH {
                 black_box(resp2::encode::encode(black_box(&mut out), &frame, false).is_ok());
             }
         });

@@ -44,7 +44,7 @@ fn double_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]
         rest = match rest {
             [b'"', after @ ..] => return Some(after),
             [b'\\', b'x', high, low, after @ ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
-                bytes.push(hex(*high) << 4 | hex(*low));
+                bytes.push(hex_digit_value(*high) << 4 | hex_digit_value(*low));
                 after
             }
             [b'\\', escaped, after @ ..] => {
@@ -105,7 +105,7 @@ fn unescape(byte: u8) -> u8 {
 }
 
 /// The value of a hexadecimal digit.
-fn hex(digit: u8) -> u8 {
+fn hex_digit_value(digit: u8) -> u8 {
     match digit {
         b'0'..=b'9' => digit - b'0',
         b'a'..=b'f' => digit - b'a' + 10,

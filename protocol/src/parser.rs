@@ -18,10 +18,10 @@ use crate::request::{Args, Span};
 
 /// Between requests, the parser keeps capacity for this many [`Span`]s (argument positions). If a request
 /// needed more, the excess is freed.
-const SPANS_RETAINED: usize = 1024;
+const RETAINED_SPANS_MAX: usize = 1024;
 
 /// Capacity for unquoted inline arguments that is retained between requests, in bytes.
-const INLINE_BYTES_RETAINED: usize = 4096;
+const RETAINED_INLINE_BYTES_MAX: usize = 4096;
 
 /// Size limits for one request. A request is rejected as soon as it announces a size above a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -199,7 +199,7 @@ impl Parser {
 
     /// Reads the arguments that are still to come.
     fn arguments(&mut self, buffer: &[u8], limits: &Limits) -> Result<Parsed, ProtocolError> {
-        if matches!(self.stage, Stage::Length { .. }) && self.short_arguments(buffer, limits) {
+        if matches!(self.stage, Stage::Length { .. }) && self.parse_short_arguments(buffer, limits) {
             let consumed = self.offset;
             self.stage = Stage::Start;
             return Ok(Parsed::Request { consumed });
@@ -238,11 +238,13 @@ impl Parser {
     /// The fast path: parses arguments of at most 999 bytes that are completely in the buffer. Returns
     /// whether that finished the request. All other cases are left to [`Parser::arguments`].
     #[inline]
-    fn short_arguments(&mut self, buffer: &[u8], limits: &Limits) -> bool {
+    fn parse_short_arguments(&mut self, buffer: &[u8], limits: &Limits) -> bool {
         let end_max = buffer.len().min(limits.request_bytes_max);
         let (mut offset, mut remaining) = (self.offset, self.remaining);
         while remaining > 0 {
-            let Some((length, header)) = buffer.get(offset..).and_then(short_length) else { break };
+            let Some((length, header)) = buffer.get(offset..).and_then(parse_short_length_line) else {
+                break;
+            };
             let start = offset + header;
             let (end, next) = (start + length, start + length + 2);
             if next > end_max || length > limits.bulk_bytes_max {
@@ -328,10 +330,10 @@ impl Parser {
         if self.is_inline {
             self.is_inline = false;
             self.inline.clear();
-            self.inline.shrink_to(INLINE_BYTES_RETAINED);
+            self.inline.shrink_to(RETAINED_INLINE_BYTES_MAX);
         }
-        if self.spans.capacity() > SPANS_RETAINED {
-            self.spans.shrink_to(SPANS_RETAINED);
+        if self.spans.capacity() > RETAINED_SPANS_MAX {
+            self.spans.shrink_to(RETAINED_SPANS_MAX);
         }
     }
 }
@@ -363,13 +365,13 @@ fn line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> Line 
         [_, digit @ b'0'..=b'9', b'\r', _, ..] => {
             Line::Number { value: i64::from(digit & 0x0f), next: start + 4 }
         }
-        _ => long_line(buffer, start, searched, bytes_max),
+        _ => parse_any_line(buffer, start, searched, bytes_max),
     }
 }
 
 /// Parses a `$` line with one to three digits. Returns the announced length and the size of the line.
 #[inline]
-fn short_length(text: &[u8]) -> Option<(usize, usize)> {
+fn parse_short_length_line(text: &[u8]) -> Option<(usize, usize)> {
     let digit = |byte: u8| usize::from(byte & 0x0f);
     match *text {
         [b'$', a @ b'0'..=b'9', b'\r', _, ..] => Some((digit(a), 4)),
@@ -383,7 +385,7 @@ fn short_length(text: &[u8]) -> Option<(usize, usize)> {
 
 /// The general case of [`line()`]: the number has several digits, or the line is incomplete or invalid.
 #[cold]
-fn long_line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> Line {
+fn parse_any_line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> Line {
     let from = searched.max(start);
     let found = buffer.get(from..).and_then(|rest| memchr::memchr(b'\r', rest));
     let end = found.map_or(buffer.len(), |offset| from + offset);

@@ -153,13 +153,13 @@ impl<'o> Writer<'o> {
     /// The start of a set: `items` replies follow.
     #[inline]
     pub fn set(&mut self, items: usize) {
-        self.versioned_header(b'*', b'~', items);
+        self.header_for_resp_version(b'*', b'~', items);
     }
 
     /// The start of an out-of-band message: `items` replies follow.
     #[inline]
     pub fn push(&mut self, items: usize) {
-        self.versioned_header(b'*', b'>', items);
+        self.header_for_resp_version(b'*', b'>', items);
     }
 
     /// A floating-point number, with the fewest digits that round-trip, as in Redis 7.2.
@@ -206,7 +206,7 @@ impl<'o> Writer<'o> {
 
     /// Appends a header whose type byte is `resp2` or `resp3`, depending on the protocol version.
     #[inline]
-    fn versioned_header(&mut self, resp2: u8, resp3: u8, items: usize) {
+    fn header_for_resp_version(&mut self, resp2: u8, resp3: u8, items: usize) {
         let kind = match self.resp {
             Resp::Two => resp2,
             Resp::Three => resp3,

@@ -39,7 +39,7 @@ fn allocated(work: impl FnOnce()) -> usize {
 }
 
 /// Parses all of `stream`, and returns the number of requests.
-fn drain(parser: &mut Parser, stream: &[u8]) -> usize {
+fn parse_all(parser: &mut Parser, stream: &[u8]) -> usize {
     let (mut rest, mut requests) = (stream, 0);
     while let Ok(Parsed::Request { consumed }) = parser.parse(rest, &Limits::DEFAULT) {
         assert!(!parser.args(rest).arg(0).is_empty());
@@ -55,8 +55,8 @@ fn pipelined_requests_are_parsed_without_allocation() {
     let stream =
         format!("{set}*2\r\n$3\r\nget\r\n$1\r\nk\r\nPING\r\nSET k 'v v'\r\n").repeat(64).into_bytes();
     let mut parser = Parser::new();
-    assert_eq!(drain(&mut parser, &stream), 256, "warm-up pass, to allocate the parser's buffers");
-    let bytes = allocated(|| assert_eq!(drain(&mut parser, &stream), 256));
+    assert_eq!(parse_all(&mut parser, &stream), 256, "warm-up pass, to allocate the parser's buffers");
+    let bytes = allocated(|| assert_eq!(parse_all(&mut parser, &stream), 256));
     assert_eq!(bytes, 0);
 }
 

@@ -23,14 +23,14 @@ use redis_protocol::resp2::types::{OwnedFrame as Frame2, Resp2Frame};
 use redis_protocol::resp3;
 use redis_protocol::resp3::types::{OwnedFrame as Frame3, Resp3Frame, VerbatimStringFormat};
 
-fn encode2(frame: &Frame2) -> Vec<u8> {
+fn encode_resp2_with_oracle(frame: &Frame2) -> Vec<u8> {
     let mut bytes = vec![0; frame.encode_len(false)];
     let length = resp2::encode::encode(&mut bytes, frame, false).expect("the oracle encodes");
     bytes.truncate(length);
     bytes
 }
 
-fn encode3(frame: &Frame3) -> Vec<u8> {
+fn encode_resp3_with_oracle(frame: &Frame3) -> Vec<u8> {
     let mut bytes = vec![0; frame.encode_len(false)];
     let length = resp3::encode::complete::encode(&mut bytes, frame, false).expect("the oracle encodes");
     bytes.truncate(length);
@@ -44,7 +44,7 @@ fn encode_with_gyre(reply: &Reply, resp: Resp) -> Vec<u8> {
 }
 
 /// The frame that a RESP2 client sees.
-fn frame2(reply: &Reply) -> Frame2 {
+fn resp2_frame(reply: &Reply) -> Frame2 {
     match reply {
         Reply::Ok => Frame2::SimpleString(b"OK".to_vec()),
         Reply::Simple(text) => Frame2::SimpleString(text.as_bytes().to_vec()),
@@ -53,18 +53,19 @@ fn frame2(reply: &Reply) -> Frame2 {
         Reply::Bulk(bytes) | Reply::Verbatim { text: bytes, .. } => Frame2::BulkString(bytes.clone()),
         Reply::Null | Reply::NullArray => Frame2::Null,
         Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => {
-            Frame2::Array(items.iter().map(frame2).collect())
+            Frame2::Array(items.iter().map(resp2_frame).collect())
         }
-        Reply::Map(pairs) => {
-            Frame2::Array(pairs.iter().flat_map(|(key, value)| [frame2(key), frame2(value)]).collect())
-        }
+        Reply::Map(pairs) => Frame2::Array(
+            pairs.iter().flat_map(|(key, value)| [resp2_frame(key), resp2_frame(value)]).collect(),
+        ),
         Reply::Boolean(value) => Frame2::Integer(i64::from(*value)),
         Reply::BigNumber(digits) => Frame2::BulkString(digits.as_bytes().to_vec()),
-        Reply::Pairs(pairs) => {
-            Frame2::Array(pairs.iter().flat_map(|(one, other)| [frame2(one), frame2(other)]).collect())
-        }
+        Reply::Pairs(pairs) => Frame2::Array(
+            pairs.iter().flat_map(|(one, other)| [resp2_frame(one), resp2_frame(other)]).collect(),
+        ),
         Reply::ByKey(pairs) => {
-            let pair = |(key, value): &(Reply, Reply)| Frame2::Array(vec![frame2(key), frame2(value)]);
+            let pair =
+                |(key, value): &(Reply, Reply)| Frame2::Array(vec![resp2_frame(key), resp2_frame(value)]);
             Frame2::Array(pairs.iter().map(pair).collect())
         }
         Reply::Decimal(digits) => Frame2::BulkString(digits.clone()),
@@ -73,7 +74,7 @@ fn frame2(reply: &Reply) -> Frame2 {
 }
 
 /// The frame that a RESP3 client sees.
-fn frame3(reply: &Reply) -> Frame3 {
+fn resp3_frame(reply: &Reply) -> Frame3 {
     let attributes = None;
     match reply {
         Reply::Ok => Frame3::SimpleString { data: b"OK".to_vec(), attributes },
@@ -85,11 +86,11 @@ fn frame3(reply: &Reply) -> Frame3 {
             Frame3::VerbatimString { data: text.clone(), format: VerbatimStringFormat::Text, attributes }
         }
         Reply::Null | Reply::NullArray => Frame3::Null,
-        Reply::Array(items) => Frame3::Array { data: items.iter().map(frame3).collect(), attributes },
-        Reply::Push(items) => Frame3::Push { data: items.iter().map(frame3).collect(), attributes },
-        Reply::Set(items) => Frame3::Set { data: items.iter().map(frame3).collect(), attributes },
+        Reply::Array(items) => Frame3::Array { data: items.iter().map(resp3_frame).collect(), attributes },
+        Reply::Push(items) => Frame3::Push { data: items.iter().map(resp3_frame).collect(), attributes },
+        Reply::Set(items) => Frame3::Set { data: items.iter().map(resp3_frame).collect(), attributes },
         Reply::Map(pairs) | Reply::ByKey(pairs) => Frame3::Map {
-            data: pairs.iter().map(|(key, value)| (frame3(key), frame3(value))).collect(),
+            data: pairs.iter().map(|(key, value)| (resp3_frame(key), resp3_frame(value))).collect(),
             attributes,
         },
         Reply::Boolean(value) => Frame3::Boolean { data: *value, attributes },
@@ -97,7 +98,7 @@ fn frame3(reply: &Reply) -> Frame3 {
         Reply::Double(value) => Frame3::Double { data: *value, attributes },
         Reply::Pairs(pairs) => {
             let pair = |(one, other): &(Reply, Reply)| Frame3::Array {
-                data: vec![frame3(one), frame3(other)],
+                data: vec![resp3_frame(one), resp3_frame(other)],
                 attributes: None,
             };
             Frame3::Array { data: pairs.iter().map(pair).collect(), attributes }
@@ -160,7 +161,7 @@ fn reply() -> impl Strategy<Value = Reply> {
 proptest! {
     #[test]
     fn requests_are_parsed_as_the_oracle_encodes_them(arguments in prop::collection::vec(bulk(), 1..20)) {
-        let bytes = encode2(&Frame2::Array(arguments.iter().cloned().map(Frame2::BulkString).collect()));
+        let bytes = encode_resp2_with_oracle(&Frame2::Array(arguments.iter().cloned().map(Frame2::BulkString).collect()));
         let mut parser = Parser::new();
         assert_eq!(parser.parse(&bytes, &Limits::DEFAULT), Ok(Parsed::Request { consumed: bytes.len() }));
         assert_eq!(parser.args(&bytes).iter().collect::<Vec<_>>(), arguments);
@@ -179,22 +180,22 @@ proptest! {
     #[test]
     fn resp2_replies_match_the_oracle(reply in reply()) {
         let ours = encode_with_gyre(&reply, Resp::Two);
-        let frame = frame2(&reply);
+        let frame = resp2_frame(&reply);
         assert_eq!(resp2::decode::decode(&ours).expect("valid"), Some((frame.clone(), ours.len())));
         // The oracle encodes every null as `$-1`, whereas Gyre encodes a null array as `*-1`. So the bytes
         // are not compared for a reply that contains a null array.
         if oracle_encodes_identically(&reply) && !format!("{reply:?}").contains("NullArray") {
-            assert_eq!(encode2(&frame), ours);
+            assert_eq!(encode_resp2_with_oracle(&frame), ours);
         }
     }
 
     #[test]
     fn resp3_replies_match_the_oracle(reply in reply()) {
         let ours = encode_with_gyre(&reply, Resp::Three);
-        let frame = frame3(&reply);
+        let frame = resp3_frame(&reply);
         assert_eq!(resp3::decode::complete::decode(&ours).expect("valid"), Some((frame.clone(), ours.len())));
         if oracle_encodes_identically(&reply) {
-            assert_eq!(encode3(&frame), ours);
+            assert_eq!(encode_resp3_with_oracle(&frame), ours);
         }
     }
 
@@ -202,7 +203,7 @@ proptest! {
     fn the_oracle_decodes_pushes_and_doubles(items in prop::collection::vec(leaf(), 1..6), value in any::<f64>()) {
         let push = Reply::Push([vec![Reply::bulk("invalidate")], items].concat());
         let ours = encode_with_gyre(&push, Resp::Three);
-        assert_eq!(resp3::decode::complete::decode(&ours).expect("valid"), Some((frame3(&push), ours.len())));
+        assert_eq!(resp3::decode::complete::decode(&ours).expect("valid"), Some((resp3_frame(&push), ours.len())));
         if !value.is_nan() {
             let ours = encode_with_gyre(&Reply::Double(value), Resp::Three);
             let Some((Frame3::Double { data, .. }, _)) = resp3::decode::complete::decode(&ours).expect("valid") else {

@@ -97,12 +97,12 @@ fn id(ms: u64, sequence: u64) -> u128 {
 }
 
 /// Splits an ID into its time and sequence number.
-fn parts(id: u128) -> (u64, u64) {
+fn split_id(id: u128) -> (u64, u64) {
     let half = |bits: u128| u64::try_from(bits & u128::from(u64::MAX)).unwrap_or_default();
     (half(id >> 64), half(id))
 }
 
-fn take_id<R: Read>(source: &mut Source<R>) -> Result<u128, Error> {
+fn read_id<R: Read>(source: &mut Source<R>) -> Result<u128, Error> {
     let ms = source.length()?;
     Ok(id(ms, source.length()?))
 }
@@ -116,16 +116,16 @@ pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<
         read_entries(source, u128::from_be_bytes(master), &listpack, &mut stream.entries)?;
     }
     let _length = source.length()?;
-    stream.last_id = take_id(source)?;
+    stream.last_id = read_id(source)?;
     stream.entries_added = stream.entries.len() as u64;
     if version >= Version::Two {
-        let _first = take_id(source)?;
-        stream.max_deleted_id = take_id(source)?;
+        let _first = read_id(source)?;
+        stream.max_deleted_id = read_id(source)?;
         stream.entries_added = source.length()?;
     }
     stream.groups = source.sequence(|source| read_group(source, version))?;
     if version >= Version::Four {
-        skip_producers(source)?;
+        skip_idempotency_ids(source)?;
     }
     if version == Version::One {
         let entries_read: Vec<Option<u64>> =
@@ -154,13 +154,13 @@ impl StreamValue {
 }
 
 /// Skips the idempotency IDs with which Redis 8.6 deduplicates recently added entries.
-fn skip_producers<R: Read>(source: &mut Source<R>) -> Result<(), Error> {
+fn skip_idempotency_ids<R: Read>(source: &mut Source<R>) -> Result<(), Error> {
     let (_seconds, _count_max) = (source.length()?, source.length()?);
     source.sequence(|source| {
         source.string()?;
         source.sequence(|source| {
             source.string()?;
-            take_id(source)
+            read_id(source)
         })
     })?;
     let (_added, _repeated) = (source.length()?, source.length()?);
@@ -179,7 +179,7 @@ fn read_entries<R: Read>(
     let fields = (0..count).map(|_| source.charge(0).and_then(|()| reader.expect_next()));
     let fields = fields.collect::<Result<Vec<PackedElement<'_>>, Error>>()?;
     let _end = reader.expect_next()?;
-    let (master_ms, master_sequence) = parts(master);
+    let (master_ms, master_sequence) = split_id(master);
     while let Some(flags) = reader.next() {
         let flags = flags?.integer()?;
         let ms = master_ms.wrapping_add_signed(reader.expect_next()?.integer()?);
@@ -207,7 +207,7 @@ fn read_entries<R: Read>(
 }
 
 fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<ConsumerGroup, Error> {
-    let (name, last_id) = (source.string()?, take_id(source)?);
+    let (name, last_id) = (source.string()?, read_id(source)?);
     let entries_read = if version >= Version::Two { source.length()? } else { u64::MAX };
     let mut pending = source.sequence(|source| {
         let (id, delivered_ms) = (u128::from_be_bytes(source.array()?), u64::from_le_bytes(source.array()?));
@@ -257,7 +257,7 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Consu
 }
 
 fn put_id(out: &mut Vec<u8>, id: u128) {
-    let (ms, sequence) = parts(id);
+    let (ms, sequence) = split_id(id);
     encode::put_length(out, ms);
     encode::put_length(out, sequence);
 }
@@ -307,11 +307,11 @@ fn listpack(master: &StreamEntry, entries: &[StreamEntry]) -> Vec<u8> {
     builder.integer(count(field_count(master)));
     master.fields_and_values.iter().step_by(2).for_each(|field| builder.string(field));
     builder.integer(0);
-    let (master_ms, master_sequence) = parts(master.id);
+    let (master_ms, master_sequence) = split_id(master.id);
     for entry in entries {
         let has_same_fields =
             master.fields_and_values.iter().step_by(2).eq(entry.fields_and_values.iter().step_by(2));
-        let (ms, sequence) = parts(entry.id);
+        let (ms, sequence) = split_id(entry.id);
         builder.integer(if has_same_fields { SAME_FIELDS } else { 0 });
         builder.integer(ms.wrapping_sub(master_ms).cast_signed());
         builder.integer(sequence.wrapping_sub(master_sequence).cast_signed());

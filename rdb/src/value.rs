@@ -98,8 +98,8 @@ fn quicklist_node<R: Read>(source: &mut Source<R>) -> Result<Vec<Vec<u8>>, Error
 }
 
 /// Concatenates the elements of all quicklist nodes.
-fn flatten(parts: Vec<Vec<Vec<u8>>>) -> Vec<Vec<u8>> {
-    parts.into_iter().flatten().collect()
+fn flatten(nodes: Vec<Vec<Vec<u8>>>) -> Vec<Vec<u8>> {
+    nodes.into_iter().flatten().collect()
 }
 
 /// Reads a packed collection as pairs, converting the second element of each pair with `convert`.

@@ -20,7 +20,7 @@ pub(crate) type ChunkKey = (Sha, bool);
 /// script first.
 #[derive(Default)]
 pub(crate) struct ChunkCache {
-    by_sha: RefCell<HashMap<ChunkKey, Chunk>>,
+    by_key: RefCell<HashMap<ChunkKey, Chunk>>,
     source_bytes: Cell<usize>,
     clock: Cell<u64>,
 }
@@ -34,37 +34,37 @@ struct Chunk {
 
 impl ChunkCache {
     /// The table index of a cached script. Marks the script as recently used.
-    pub(crate) fn get(&self, sha: ChunkKey) -> Option<u64> {
-        let mut by_sha = self.by_sha.borrow_mut();
-        let chunk = by_sha.get_mut(&sha)?;
+    pub(crate) fn get(&self, key: ChunkKey) -> Option<u64> {
+        let mut by_key = self.by_key.borrow_mut();
+        let chunk = by_key.get_mut(&key)?;
         chunk.last_used = self.tick();
         Some(chunk.index)
     }
 
     /// Adds a script. Returns its table index and the indexes of the evicted scripts, or `None` if its source
     /// is too large to cache.
-    pub(crate) fn insert(&self, sha: ChunkKey, source_bytes: usize) -> Option<(u64, Vec<u64>)> {
+    pub(crate) fn insert(&self, key: ChunkKey, source_bytes: usize) -> Option<(u64, Vec<u64>)> {
         if source_bytes > SOURCE_BYTES_MAX / 4 {
             return None;
         }
-        let mut by_sha = self.by_sha.borrow_mut();
+        let mut by_key = self.by_key.borrow_mut();
         let mut evicted = Vec::new();
-        while by_sha.len() >= CHUNKS_MAX || self.source_bytes.get() + source_bytes > SOURCE_BYTES_MAX {
-            let oldest = by_sha.iter().min_by_key(|(_, chunk)| chunk.last_used).map(|(sha, _)| *sha)?;
-            if let Some(chunk) = by_sha.remove(&oldest) {
+        while by_key.len() >= CHUNKS_MAX || self.source_bytes.get() + source_bytes > SOURCE_BYTES_MAX {
+            let oldest = by_key.iter().min_by_key(|(_, chunk)| chunk.last_used).map(|(key, _)| *key)?;
+            if let Some(chunk) = by_key.remove(&oldest) {
                 self.source_bytes.set(self.source_bytes.get() - chunk.source_bytes);
                 evicted.push(chunk.index);
             }
         }
         let index = self.tick();
-        by_sha.insert(sha, Chunk { index, source_bytes, last_used: index });
+        by_key.insert(key, Chunk { index, source_bytes, last_used: index });
         self.source_bytes.set(self.source_bytes.get() + source_bytes);
         Some((index, evicted))
     }
 
     /// Removes all scripts.
     pub(crate) fn clear(&self) {
-        self.by_sha.take();
+        self.by_key.take();
         self.source_bytes.set(0);
     }
 
@@ -82,26 +82,26 @@ mod tests {
     #[test]
     fn the_least_recently_used_script_is_evicted() {
         let chunks = ChunkCache::default();
-        let sha = |number: usize| (Sha::of(&number.to_le_bytes()), false);
+        let key = |number: usize| (Sha::of(&number.to_le_bytes()), false);
         let indexes: Vec<u64> =
-            (0..CHUNKS_MAX).map(|number| chunks.insert(sha(number), 10).unwrap().0).collect();
-        assert_eq!(chunks.get(sha(0)), Some(indexes[0]));
-        assert_eq!(chunks.insert(sha(CHUNKS_MAX), 10).unwrap().1, [indexes[1]]);
+            (0..CHUNKS_MAX).map(|number| chunks.insert(key(number), 10).unwrap().0).collect();
+        assert_eq!(chunks.get(key(0)), Some(indexes[0]));
+        assert_eq!(chunks.insert(key(CHUNKS_MAX), 10).unwrap().1, [indexes[1]]);
         assert!(
-            chunks.get(sha(0)).is_some()
-                && chunks.get(sha(1)).is_none()
-                && chunks.get(sha(CHUNKS_MAX)).is_some()
+            chunks.get(key(0)).is_some()
+                && chunks.get(key(1)).is_none()
+                && chunks.get(key(CHUNKS_MAX)).is_some()
         );
     }
 
     #[test]
     fn scripts_are_evicted_when_their_total_size_exceeds_the_limit() {
         let chunks = ChunkCache::default();
-        let sha = |number: usize| (Sha::of(&number.to_le_bytes()), false);
-        assert_eq!(chunks.insert(sha(0), SOURCE_BYTES_MAX), None);
+        let key = |number: usize| (Sha::of(&number.to_le_bytes()), false);
+        assert_eq!(chunks.insert(key(0), SOURCE_BYTES_MAX), None);
         for number in 0..5 {
-            chunks.insert(sha(number), SOURCE_BYTES_MAX / 4).unwrap();
+            chunks.insert(key(number), SOURCE_BYTES_MAX / 4).unwrap();
         }
-        assert!(chunks.get(sha(0)).is_none() && chunks.get(sha(1)).is_some() && chunks.get(sha(4)).is_some());
+        assert!(chunks.get(key(0)).is_none() && chunks.get(key(1)).is_some() && chunks.get(key(4)).is_some());
     }
 }

@@ -27,9 +27,9 @@ const IDLE_BYTES_MAX: usize = 4 << 20;
 /// is discarded, together with its compiled scripts.
 const RETAINED_BYTES_MAX: usize = 3 << 20;
 /// The memory that is reserved for a script before it starts, in addition to the current heap size.
-const INITIAL_BYTES: usize = 128 << 10;
+const INITIAL_RESERVATION_BYTES: usize = 128 << 10;
 /// Maximum total size of the names and descriptions of a library's functions, which the server stores.
-const FUNCTIONS_BYTES_MAX: usize = 4 << 20;
+const FUNCTION_INFO_BYTES_MAX: usize = 4 << 20;
 
 /// The names under which code appears in error messages. Lua calls a unit of compiled code a *chunk*.
 pub(crate) const SCRIPT_CHUNK_NAME: &str = "@user_script";
@@ -203,7 +203,7 @@ impl<'a> Sandbox<'a> {
         reservation: &mut BufferReservation,
     ) -> Result<Reply, ExecutionError> {
         let meter = self.run.meter;
-        if meter.try_reserve_heap(INITIAL_BYTES).is_err() {
+        if meter.try_reserve_heap(INITIAL_RESERVATION_BYTES).is_err() {
             // The node's memory budget is exhausted. Free the memory of earlier scripts, so that a small
             // script fits in the first 512 KiB of the heap, which do not count against the budget.
             self.chunks.clear();
@@ -252,13 +252,15 @@ impl<'a> Sandbox<'a> {
             return Ok(self.compiled.raw_get(index)?);
         }
         let (name, kind, code) = match is_library {
-            true => {
-                (FUNCTION_CHUNK_NAME, "function", shebang::library(source.text()).map(|library| library.code))
-            }
+            true => (
+                FUNCTION_CHUNK_NAME,
+                "function",
+                shebang::parse_library(source.text()).map(|library| library.code),
+            ),
             false => (
                 SCRIPT_CHUNK_NAME,
                 "script (new function)",
-                shebang::script(source.text()).map(|script| script.code),
+                shebang::parse_script(source.text()).map(|script| script.code),
             ),
         };
         let code = code.map_err(|text| ExecutionError::Message(format!("ERR {text}")))?;
@@ -351,9 +353,9 @@ fn registered_functions(registered: &Table) -> Result<Vec<FunctionInfo>, NativeE
         let description: Option<LuaString> = function.raw_get("description")?;
         bytes += size_of::<FunctionInfo>() + name.as_bytes().len();
         bytes += description.as_ref().map_or(0, |text| text.as_bytes().len());
-        if bytes > FUNCTIONS_BYTES_MAX {
+        if bytes > FUNCTION_INFO_BYTES_MAX {
             return Err(NativeError::new(format!(
-                "the names and descriptions of a library's functions exceed {FUNCTIONS_BYTES_MAX} bytes; split the library"
+                "the names and descriptions of a library's functions exceed {FUNCTION_INFO_BYTES_MAX} bytes; split the library"
             )));
         }
         let flags: Table = function.raw_get("flags")?;

@@ -133,7 +133,7 @@ impl BufferReservation {
     pub(crate) fn copy(&mut self, bytes: &[u8]) -> Result<Vec<u8>, NativeError> {
         self.grow(bytes.len())?;
         let mut copy = Vec::with_capacity(bytes.len());
-        append(&mut copy, bytes)?;
+        append_metered(&mut copy, bytes)?;
         Ok(copy)
     }
 
@@ -186,7 +186,7 @@ impl Buffer {
 
     #[inline]
     pub(crate) fn extend(&mut self, bytes: &[u8]) -> Result<(), NativeError> {
-        append(self.reserve(bytes.len())?, bytes)
+        append_metered(self.reserve(bytes.len())?, bytes)
     }
 }
 
@@ -199,7 +199,7 @@ impl Deref for Buffer {
 }
 
 /// Appends `bytes` to `out` in slices, so that the script can be paused or stopped between two slices.
-fn append(out: &mut Vec<u8>, bytes: &[u8]) -> Result<(), NativeError> {
+fn append_metered(out: &mut Vec<u8>, bytes: &[u8]) -> Result<(), NativeError> {
     bytes.chunks(SLICE_BYTES).try_for_each(|slice| {
         out.extend_from_slice(slice);
         Work::new().charge_bytes(slice.len())

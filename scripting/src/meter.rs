@@ -157,7 +157,7 @@ impl Meter<'_> {
     }
 
     /// Suspends the script until the caller has run `command`, and returns the reply.
-    pub(crate) fn call(&self, command: Vec<Vec<u8>>) -> Result<Reply, NativeError> {
+    pub(crate) fn call_command(&self, command: Vec<Vec<u8>>) -> Result<Reply, NativeError> {
         Work::new().charge_checked(0)?;
         self.handle_input(self.suspend(FiberOutput::Command(command))).ok_or(NativeError::Stopped)
     }
@@ -203,7 +203,7 @@ impl Meter<'_> {
 
     /// Stops the script because it has reached `limit`. The script cannot catch this error with `pcall`. If
     /// it could, its result would depend on how much of the memory budget other requests are using.
-    fn fail(&self, limit: MemoryLimit) -> NativeError {
+    fn stop_out_of_memory(&self, limit: MemoryLimit) -> NativeError {
         self.is_out_of_memory.set(true);
         self.stop(format!("ERR not enough memory: {limit}"));
         NativeError::Stopped
@@ -220,12 +220,12 @@ impl Meter<'_> {
     }
 
     fn reserve_heap(&self, bytes: usize) -> Result<(), NativeError> {
-        self.try_reserve_heap(bytes).map_err(|limit| self.fail(limit))
+        self.try_reserve_heap(bytes).map_err(|limit| self.stop_out_of_memory(limit))
     }
 
     pub(crate) fn reserve_buffer(&self, bytes: usize) -> Result<(), NativeError> {
         let reserved = self.account.borrow_mut().grow_buffers(bytes);
-        reserved.map_err(|limit| self.fail(limit))
+        reserved.map_err(|limit| self.stop_out_of_memory(limit))
     }
 
     pub(crate) fn release_buffer(&self, bytes: usize) {
@@ -253,7 +253,7 @@ impl Meter<'_> {
     fn with_protection<T>(&self, is_protected: bool, action: impl FnOnce() -> T) -> T {
         let set = |is_protected: bool| {
             self.counters.is_protected.set(is_protected);
-            self.set_limit(if is_protected { self.account.borrow().heap_bytes().max(1) } else { 0 });
+            self.set_lua_heap_limit(if is_protected { self.account.borrow().heap_bytes().max(1) } else { 0 });
         };
         let was_protected = self.counters.is_protected.get();
         if was_protected == is_protected {
@@ -267,12 +267,12 @@ impl Meter<'_> {
 
     fn apply_heap_limit(&self) {
         if self.counters.is_protected.get() {
-            self.set_limit(self.account.borrow().heap_bytes().max(1));
+            self.set_lua_heap_limit(self.account.borrow().heap_bytes().max(1));
         }
     }
 
     /// Sets Lua's heap limit. Zero means no limit.
-    fn set_limit(&self, bytes: usize) {
+    fn set_lua_heap_limit(&self, bytes: usize) {
         self.lua.set_memory_limit(bytes).expect("the state uses mlua's allocator");
     }
 }

@@ -114,7 +114,7 @@ impl Packer {
 /// first format stores the length in the type byte, and the others in the following one, two or four bytes.
 fn pack_length(out: &mut Vec<u8>, length: usize, formats: &[(usize, u8)]) {
     let format_index = formats.iter().position(|(length_max, _)| length <= *length_max);
-    let Some((index, (length_max, first))) =
+    let Some((index, (length_max, type_byte))) =
         format_index.and_then(|index| Some((index, *formats.get(index)?)))
     else {
         return;
@@ -122,14 +122,14 @@ fn pack_length(out: &mut Vec<u8>, length: usize, formats: &[(usize, u8)]) {
     let bytes = length.to_be_bytes();
     let count = match length_max {
         _ if index == 0 => {
-            out.push(first | bytes.last().copied().unwrap_or(0));
+            out.push(type_byte | bytes.last().copied().unwrap_or(0));
             return;
         }
         0xff => 1,
         0xffff => 2,
         _ => 4,
     };
-    out.push(first);
+    out.push(type_byte);
     out.extend(bytes.iter().skip(bytes.len() - count));
 }
 
@@ -148,7 +148,7 @@ fn pack_number(out: &mut Vec<u8>, number: f64) {
 }
 
 fn pack_integer(out: &mut Vec<u8>, number: i64) {
-    let (first, count) = match number {
+    let (type_byte, count) = match number {
         -32..=127 => (None, 1),
         128..=0xff => (Some(0xcc), 1),
         0x100..=0xffff => (Some(0xcd), 2),
@@ -159,7 +159,7 @@ fn pack_integer(out: &mut Vec<u8>, number: i64) {
         -0x8000_0000..-0x8000 => (Some(0xd2), 4),
         _ => (Some(0xd3), 8),
     };
-    out.extend(first);
+    out.extend(type_byte);
     out.extend(number.to_be_bytes().iter().skip(8 - count));
 }
 
@@ -225,9 +225,9 @@ impl<'a> Unpacker<'a> {
     }
 
     fn signed(&mut self, count: u32) -> Result<Value, NativeError> {
-        let unused = 64 - 8 * count;
+        let unused_bits = 64 - 8 * count;
         let value = self.unsigned(usize::try_from(count).unwrap_or(8))?;
-        Ok(Value::Number(number::from_integer((value << unused).cast_signed() >> unused)))
+        Ok(Value::Number(number::from_integer((value << unused_bits).cast_signed() >> unused_bits)))
     }
 
     fn length(&mut self, count: usize) -> Result<usize, NativeError> {
@@ -240,14 +240,14 @@ impl<'a> Unpacker<'a> {
 
     fn value(&mut self) -> Result<Value, NativeError> {
         self.work.charge_checked(20)?;
-        let first = self.take(1)?.first().copied().unwrap_or(0xc0);
-        let short = usize::from(first & 0x0f);
-        match first {
-            0..=0x7f => Ok(Value::Integer(i64::from(first))),
-            0xe0..=0xff => Ok(Value::Integer(i64::from(first.cast_signed()))),
-            0xa0..=0xbf => self.text(usize::from(first & 0x1f)),
-            0x90..=0x9f => self.array(short),
-            0x80..=0x8f => self.map(short),
+        let type_byte = self.take(1)?.first().copied().unwrap_or(0xc0);
+        let inline_length = usize::from(type_byte & 0x0f);
+        match type_byte {
+            0..=0x7f => Ok(Value::Integer(i64::from(type_byte))),
+            0xe0..=0xff => Ok(Value::Integer(i64::from(type_byte.cast_signed()))),
+            0xa0..=0xbf => self.text(usize::from(type_byte & 0x1f)),
+            0x90..=0x9f => self.array(inline_length),
+            0x80..=0x8f => self.map(inline_length),
             0xcc => Ok(Value::Number(number::from_unsigned(self.unsigned(1)?))),
             0xcd => Ok(Value::Number(number::from_unsigned(self.unsigned(2)?))),
             0xce => Ok(Value::Number(number::from_unsigned(self.unsigned(4)?))),

@@ -86,7 +86,7 @@ impl From<mlua::Error> for NativeError {
 
 /// The chunk name and line number of the script's innermost stack frame.
 pub(crate) fn script_location(lua: &Lua) -> Option<(String, usize)> {
-    (1..STACK_SEARCH_DEPTH_MAX).map_while(|level| lua.inspect_stack(level, line_of)).flatten().next()
+    (1..STACK_SEARCH_DEPTH_MAX).map_while(|level| lua.inspect_stack(level, location_of)).flatten().next()
 }
 
 /// The chunk name and line number from which the script called the current function. Skips the frames of the
@@ -94,14 +94,14 @@ pub(crate) fn script_location(lua: &Lua) -> Option<(String, usize)> {
 fn caller_location(lua: &Lua) -> Option<(String, usize)> {
     (1..STACK_SEARCH_DEPTH_MAX)
         .map_while(|level| {
-            lua.inspect_stack(level, |frame| (frame.source().what != "C").then(|| line_of(frame)))?
+            lua.inspect_stack(level, |frame| (frame.source().what != "C").then(|| location_of(frame)))?
         })
         .flatten()
         .next()
 }
 
 /// The chunk name and current line of `frame`, if it belongs to the script.
-fn line_of(frame: &mlua::debug::Debug<'_>) -> Option<(String, usize)> {
+fn location_of(frame: &mlua::debug::Debug<'_>) -> Option<(String, usize)> {
     let source = frame.source().source?;
     let is_script = [SCRIPT_CHUNK_NAME, FUNCTION_CHUNK_NAME].contains(&&*source);
     is_script.then(|| Some((source.into_owned(), frame.current_line()?))).flatten()

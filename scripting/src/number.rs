@@ -41,13 +41,13 @@ pub(crate) fn to_single(number: f64) -> f32 {
 }
 
 /// Converts milliseconds to seconds.
-pub(crate) fn seconds(milliseconds: u64) -> f64 {
+pub(crate) fn millis_to_seconds(milliseconds: u64) -> f64 {
     from_integer(i64::try_from(milliseconds).unwrap_or(i64::MAX)) / 1000.0
 }
 
 /// Parses the number at the start of `text` like C's `strtod`. Returns the number and how many bytes of
 /// `text` it occupies.
-pub(crate) fn read(text: &[u8]) -> Option<(f64, usize)> {
+pub(crate) fn parse_prefix(text: &[u8]) -> Option<(f64, usize)> {
     let sign = usize::from(matches!(text.first(), Some(b'+' | b'-')));
     let is_negative = text.first() == Some(&b'-');
     let signed = |value: f64| if is_negative { -value } else { value };
@@ -60,7 +60,7 @@ pub(crate) fn read(text: &[u8]) -> Option<(f64, usize)> {
         }
     }
     if has_prefix(b"0x")
-        && let Some((value, length)) = read_hexadecimal(unsigned.get(2..)?)
+        && let Some((value, length)) = parse_hexadecimal(unsigned.get(2..)?)
     {
         return Some((signed(value), sign + 2 + length));
     }
@@ -86,7 +86,7 @@ pub(crate) fn read(text: &[u8]) -> Option<(f64, usize)> {
 }
 
 /// Parses the part after `0x`: digits, an optional fraction, and an optional binary exponent.
-fn read_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
+fn parse_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
     let (mut value, mut scale, mut has_digits, mut is_fraction, mut at) = (0.0, 0_i32, false, false, 0);
     while let Some(byte) = text.get(at) {
         match char::from(*byte).to_digit(16) {
@@ -147,7 +147,7 @@ fn trim_trailing_zeros(text: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use super::{format, read, to_integer};
+    use super::{format, parse_prefix, to_integer};
 
     #[test]
     fn numbers_are_parsed_like_strtod() {
@@ -166,7 +166,7 @@ mod tests {
             ("-", None),
             ("", None),
         ] {
-            assert_eq!(read(text.as_bytes()), expected, "{text}");
+            assert_eq!(parse_prefix(text.as_bytes()), expected, "{text}");
         }
     }
 

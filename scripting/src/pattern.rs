@@ -83,8 +83,8 @@ pub(crate) fn search_next(args: &Arguments<'_>) -> Result<MultiValue, NativeErro
     let (subject, pattern) = (args.text(1)?, args.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
     let from = usize::try_from(args.integer(3)? - 1).unwrap_or(usize::MAX);
-    let has_anchor = matches!(args.get(4), Value::Boolean(true));
-    let mut matcher = Matcher::new(&subject, &pattern, has_anchor);
+    let allows_anchor = matches!(args.get(4), Value::Boolean(true));
+    let mut matcher = Matcher::new(&subject, &pattern, allows_anchor);
     match matcher.search(from)? {
         Some((start, end)) => matcher.results(args.lua, start, end),
         None => Ok(MultiValue::new()),
@@ -121,9 +121,9 @@ pub(crate) fn substitute(args: &Arguments<'_>) -> Result<MultiValue, NativeError
 
 /// Parses the third argument of `find` and `match`: the start position, counted from the end if negative.
 fn parse_start(args: &Arguments<'_>, length: usize) -> Result<usize, NativeError> {
-    let init = args.optional_integer(3, 1)?;
+    let start_argument = args.optional_integer(3, 1)?;
     let length = i64::try_from(length).unwrap_or(i64::MAX);
-    let from = if init < 0 { length.saturating_add(init) } else { init - 1 };
+    let from = if start_argument < 0 { length.saturating_add(start_argument) } else { start_argument - 1 };
     Ok(usize::try_from(from.clamp(0, length)).unwrap_or(0))
 }
 
@@ -161,12 +161,12 @@ struct Matcher<'a> {
 type MatchResult = Result<Option<usize>, NativeError>;
 
 impl<'a> Matcher<'a> {
-    fn new(subject: &'a [u8], pattern: &'a [u8], has_anchor: bool) -> Self {
+    fn new(subject: &'a [u8], pattern: &'a [u8], allows_anchor: bool) -> Self {
         let work = Work::new();
         // As in Lua 5.1, a pattern ends at its first NUL byte. To match a NUL byte, a pattern must use `%z`.
         let pattern = work.until_nul(pattern);
         let (pattern, is_anchored) = match pattern.strip_prefix(b"^") {
-            Some(rest) if has_anchor => (rest, true),
+            Some(rest) if allows_anchor => (rest, true),
             _ => (pattern, false),
         };
         Self { subject, pattern, is_anchored, captures: Vec::new(), depth: 0, work }
@@ -264,14 +264,14 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn match_greedy(&mut self, s: usize, p: usize, end: usize, count_min: usize) -> MatchResult {
+    fn match_greedy(&mut self, s: usize, p: usize, item_end: usize, count_min: usize) -> MatchResult {
         let mut count = 0;
-        while self.matches_single(s + count, p, end) {
+        while self.matches_single(s + count, p, item_end) {
             self.work.charge_checked(1)?;
             count += 1;
         }
         while count >= count_min {
-            if let Some(found) = self.match_from(s + count, end + 1)? {
+            if let Some(found) = self.match_from(s + count, item_end + 1)? {
                 return Ok(Some(found));
             }
             let Some(fewer) = count.checked_sub(1) else { break };
@@ -280,12 +280,12 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    fn match_lazy(&mut self, mut s: usize, p: usize, end: usize) -> MatchResult {
+    fn match_lazy(&mut self, mut s: usize, p: usize, item_end: usize) -> MatchResult {
         loop {
-            if let Some(found) = self.match_from(s, end + 1)? {
+            if let Some(found) = self.match_from(s, item_end + 1)? {
                 return Ok(Some(found));
             }
-            if !self.matches_single(s, p, end) {
+            if !self.matches_single(s, p, item_end) {
                 return Ok(None);
             }
             s += 1;

@@ -6,25 +6,25 @@ use crate::number;
 /// A `drand48` generator. Its state is the lower 48 bits of the field.
 pub(crate) struct Random(u64);
 
-const MASK: u64 = (1 << 48) - 1;
+const STATE_MASK: u64 = (1 << 48) - 1;
 
 impl Random {
     /// Creates the generator with which a script starts. `seed` is
     /// [`ScriptCall::seed`](crate::ScriptCall::seed), and all of its 64 bits are used.
     pub(crate) fn new(seed: u64) -> Self {
         // Mix the bits, so that similar seeds do not give similar numbers.
-        Self(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16 & MASK)
+        Self(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16 & STATE_MASK)
     }
 
     /// Creates the generator that `math.randomseed(seed)` selects. Only the lower 32 bits of `seed` are used.
-    pub(crate) fn seeded(seed: i64) -> Self {
+    pub(crate) fn from_script_seed(seed: i64) -> Self {
         let low = u64::from_le_bytes(seed.to_le_bytes()) & 0xffff_ffff;
         Self(low << 16 | 0x330e)
     }
 
     /// The next 31-bit number.
     fn next(&mut self) -> i64 {
-        self.0 = self.0.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & MASK;
+        self.0 = self.0.wrapping_mul(0x5_deec_e66d).wrapping_add(0xb) & STATE_MASK;
         i64::try_from(self.0 >> 17).unwrap_or(0)
     }
 

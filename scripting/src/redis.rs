@@ -50,7 +50,7 @@ pub(crate) fn library<'scope, 'env>(
     registrar.register("log", log)?;
     registrar.register("setresp", |run, args| {
         expect_one_arg(args, "redis.setresp() requires one argument.")?;
-        run.set_resp(match integer(args, 1) {
+        run.set_resp(match integer_or_zero(args, 1) {
             2 => Resp::Two,
             3 => Resp::Three,
             _ => return Err(NativeError::reply("RESP version must be 2 or 3.")),
@@ -60,7 +60,7 @@ pub(crate) fn library<'scope, 'env>(
     // A script's writes are committed together when it ends, so the replication mode has no effect.
     registrar.register("set_repl", |_, args| {
         expect_one_arg(args, "redis.set_repl() requires two arguments.")?;
-        match integer(args, 1) {
+        match integer_or_zero(args, 1) {
             0..=3 => Ok(Value::Nil),
             _ => Err(NativeError::reply(
                 "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.",
@@ -128,14 +128,14 @@ impl Registrar<'_, '_, '_> {
     }
 }
 
-const NO_ARGUMENT: &str = "Please specify at least one argument for this redis lib call";
+const NO_ARGUMENT_MESSAGE: &str = "Please specify at least one argument for this redis lib call";
 
 fn expect_one_arg(args: &Arguments<'_>, message: &str) -> Result<(), NativeError> {
     if args.len() == 1 { Ok(()) } else { Err(NativeError::reply(message)) }
 }
 
 /// An integer argument, or 0 if it is not a number, as with `lua_tonumber`.
-fn integer(args: &Arguments<'_>, position: usize) -> i64 {
+fn integer_or_zero(args: &Arguments<'_>, position: usize) -> i64 {
     args.integer(position).unwrap_or(0)
 }
 
@@ -170,7 +170,7 @@ fn log(run: &RunState<'_>, args: &Arguments<'_>) -> Result<Value, NativeError> {
 fn call(run: &RunState<'_>, args: &Arguments<'_>, prefix: Option<&[u8]>) -> Result<Value, NativeError> {
     let reply = {
         let mut reservation = BufferReservation::default();
-        run.meter.call(command_args(args, prefix, &mut reservation)?)?
+        run.meter.call_command(command_args(args, prefix, &mut reservation)?)?
     };
     if let Reply::Error(text) = &reply {
         let text = lossy_string(&error_text(truncated(text.as_bytes())));
@@ -194,7 +194,7 @@ fn command_args(
     reservation: &mut BufferReservation,
 ) -> Result<Vec<Vec<u8>>, NativeError> {
     if args.len() == 0 {
-        return Err(NativeError::reply(NO_ARGUMENT));
+        return Err(NativeError::reply(NO_ARGUMENT_MESSAGE));
     }
     reservation.grow(args.len() * size_of::<Vec<u8>>())?;
     let mut command = Vec::with_capacity(args.len() + 1);

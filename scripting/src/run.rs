@@ -82,7 +82,7 @@ impl<'y> RunState<'y> {
 
     /// `os.clock`, in seconds.
     pub(crate) fn clock(&self) -> f64 {
-        number::seconds(self.meter.now_ms())
+        number::millis_to_seconds(self.meter.now_ms())
     }
 
     pub(crate) fn random(&self, args: &Arguments<'_>) -> Result<f64, NativeError> {
@@ -90,7 +90,7 @@ impl<'y> RunState<'y> {
     }
 
     pub(crate) fn seed(&self, seed: i64) {
-        self.random.replace(Random::seeded(seed));
+        self.random.replace(Random::from_script_seed(seed));
     }
 
     pub(crate) fn take_logs(&self) -> Vec<ScriptLogLine> {

@@ -80,12 +80,13 @@ pub struct ParsedLibrary<'a> {
 }
 
 /// Parses the shebang of a script. On failure, returns the text of the error reply without the `ERR` prefix.
-pub fn script(text: &[u8]) -> Result<ParsedScript<'_>, String> {
+pub fn parse_script(text: &[u8]) -> Result<ParsedScript<'_>, String> {
     if !text.starts_with(b"#!") {
         return Ok(ParsedScript { flags: None, code: text });
     }
-    let (line, code) = first_line(text).ok_or("Invalid script shebang")?;
-    let tokens = split(line).filter(|tokens| !tokens.is_empty()).ok_or("Invalid engine in script shebang")?;
+    let (line, code) = split_first_line(text).ok_or("Invalid script shebang")?;
+    let tokens =
+        split_tokens(line).filter(|tokens| !tokens.is_empty()).ok_or("Invalid engine in script shebang")?;
     let mut flags = ScriptFlags::default();
     for (index, token) in tokens.iter().enumerate() {
         if index == 0 {
@@ -105,12 +106,12 @@ pub fn script(text: &[u8]) -> Result<ParsedScript<'_>, String> {
 }
 
 /// Parses the shebang of a library. On failure, returns the text of the error reply without the `ERR` prefix.
-pub fn library(text: &[u8]) -> Result<ParsedLibrary<'_>, String> {
+pub fn parse_library(text: &[u8]) -> Result<ParsedLibrary<'_>, String> {
     if !text.starts_with(b"#!") {
         return Err("Missing library metadata".to_string());
     }
-    let (line, code) = first_line(text).ok_or("Invalid library metadata")?;
-    let tokens = split(line).filter(|tokens| !tokens.is_empty()).ok_or("Invalid library metadata")?;
+    let (line, code) = split_first_line(text).ok_or("Invalid library metadata")?;
+    let tokens = split_tokens(line).filter(|tokens| !tokens.is_empty()).ok_or("Invalid library metadata")?;
     let mut name = None;
     for token in tokens.iter().skip(1) {
         match token.split_at_checked(5) {
@@ -139,13 +140,13 @@ pub fn library(text: &[u8]) -> Result<ParsedLibrary<'_>, String> {
 
 /// Splits `text` before its first newline. Returns `None` if there is no newline within [`LINE_BYTES_MAX`]
 /// bytes.
-fn first_line(text: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_first_line(text: &[u8]) -> Option<(&[u8], &[u8])> {
     text.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n').map(|end| text.split_at(end))
 }
 
 /// Splits a line at whitespace. All or part of a token may be quoted. Returns `None` if a quote is not
 /// closed.
-fn split(line: &[u8]) -> Option<Vec<String>> {
+fn split_tokens(line: &[u8]) -> Option<Vec<String>> {
     let mut tokens = Vec::new();
     let mut token: Option<Vec<u8>> = None;
     let mut quote = None;
@@ -168,21 +169,21 @@ fn split(line: &[u8]) -> Option<Vec<String>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{ParsedScript, ScriptFlags, library, script};
+    use super::{ParsedScript, ScriptFlags, parse_library, parse_script};
 
     #[test]
     fn a_script_without_a_shebang_has_no_flags() {
-        assert_eq!(script(b"return 1"), Ok(ParsedScript { flags: None, code: b"return 1" }));
+        assert_eq!(parse_script(b"return 1"), Ok(ParsedScript { flags: None, code: b"return 1" }));
     }
 
     #[test]
     fn flags_are_parsed_and_line_numbers_are_preserved() {
         let flags = ScriptFlags::NO_WRITES.with(ScriptFlags::ALLOW_OOM);
         let text = b"#!lua flags=no-writes,allow-oom\nreturn 1";
-        assert_eq!(script(text), Ok(ParsedScript { flags: Some(flags), code: b"\nreturn 1" }));
+        assert_eq!(parse_script(text), Ok(ParsedScript { flags: Some(flags), code: b"\nreturn 1" }));
         assert_eq!(flags.names().collect::<Vec<_>>(), ["no-writes", "allow-oom"]);
-        assert_eq!(script(b"#!lua\n").unwrap().flags, Some(ScriptFlags::default()));
-        assert_eq!(script(b"#!lua flags=\n").unwrap().flags, Some(ScriptFlags::default()));
+        assert_eq!(parse_script(b"#!lua\n").unwrap().flags, Some(ScriptFlags::default()));
+        assert_eq!(parse_script(b"#!lua flags=\n").unwrap().flags, Some(ScriptFlags::default()));
     }
 
     #[test]
@@ -194,13 +195,13 @@ mod tests {
             ("#!lua flags=allow-oom,what?\n", "Unexpected flag in script shebang: what?"),
             ("#!lua \"x\n", "Invalid engine in script shebang"),
         ] {
-            assert_eq!(script(text.as_bytes()).unwrap_err(), expected);
+            assert_eq!(parse_script(text.as_bytes()).unwrap_err(), expected);
         }
     }
 
     #[test]
     fn library_errors_match_redis() {
-        assert_eq!(library(b"#!LUA name=lib_1\nx").unwrap().name, "lib_1");
+        assert_eq!(parse_library(b"#!LUA name=lib_1\nx").unwrap().name, "lib_1");
         for (text, expected) in [
             ("return 1", "Missing library metadata"),
             ("#!lua name=x", "Invalid library metadata"),
@@ -209,8 +210,8 @@ mod tests {
             ("#!lua name=a foo=b\n", "Invalid metadata value given: foo=b"),
             ("#!bad name=a\n", "Engine 'bad' not found"),
         ] {
-            assert_eq!(library(text.as_bytes()).unwrap_err(), expected);
+            assert_eq!(parse_library(text.as_bytes()).unwrap_err(), expected);
         }
-        assert!(library(b"#!lua name=a-b\n").unwrap_err().starts_with("Library names can only"));
+        assert!(parse_library(b"#!lua name=a-b\n").unwrap_err().starts_with("Library names can only"));
     }
 }

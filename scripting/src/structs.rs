@@ -30,14 +30,14 @@ struct Item {
 }
 
 /// A parser for format strings.
-struct Format<'a> {
+struct FormatParser<'a> {
     rest: &'a [u8],
     is_big_endian: bool,
     align: usize,
     work: Work,
 }
 
-impl<'a> Format<'a> {
+impl<'a> FormatParser<'a> {
     fn new(text: &'a [u8]) -> Self {
         let work = Work::new();
         Self { rest: work.until_nul(text), is_big_endian: false, align: 1, work }
@@ -112,7 +112,7 @@ impl<'a> Format<'a> {
 fn pack(args: &Arguments<'_>) -> Result<Value, NativeError> {
     let text = args.text(1)?;
     let text = text.as_bytes();
-    let mut format = Format::new(&text);
+    let mut format = FormatParser::new(&text);
     let mut buffer = Buffer::default();
     let mut arg_position = 2;
     while let Some(Item { letter, bytes, padding }) = format.next(buffer.len())? {
@@ -171,7 +171,7 @@ fn unpack(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
     }
     let too_short = || args.bad_argument(2, "data string too short");
     let mut offset = usize::try_from(from).map_err(|_| too_short())? - 1;
-    let mut format = Format::new(&text);
+    let mut format = FormatParser::new(&text);
     let mut results = Vec::new();
     while let Some(Item { letter, mut bytes, padding }) = format.next(offset)? {
         offset = offset.saturating_add(padding);
@@ -185,7 +185,8 @@ fn unpack(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
         };
         match letter {
             b'b' | b'B' | b'h' | b'H' | b'l' | b'L' | b'T' | b'i' | b'I' => {
-                results.push(Value::Number(integer(&little_endian_bytes(), letter.is_ascii_lowercase())));
+                results
+                    .push(Value::Number(decode_integer(&little_endian_bytes(), letter.is_ascii_lowercase())));
             }
             b'x' => {}
             b'f' => {
@@ -227,19 +228,19 @@ fn unpack(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
 }
 
 /// Decodes a little-endian integer. Only the lowest eight bytes are used.
-fn integer(little_endian: &[u8], is_signed: bool) -> f64 {
+fn decode_integer(little_endian: &[u8], is_signed: bool) -> f64 {
     let value = little_endian.iter().take(8).rev().fold(0_u64, |value, byte| value << 8 | u64::from(*byte));
     if !is_signed {
         return number::from_unsigned(value);
     }
-    let unused = 64 - 8 * u32::try_from(little_endian.len().clamp(1, 8)).unwrap_or(8);
-    number::from_integer((value << unused).cast_signed() >> unused)
+    let unused_bits = 64 - 8 * u32::try_from(little_endian.len().clamp(1, 8)).unwrap_or(8);
+    number::from_integer((value << unused_bits).cast_signed() >> unused_bits)
 }
 
 fn size(args: &Arguments<'_>) -> Result<Value, NativeError> {
     let text = args.text(1)?;
     let text = text.as_bytes();
-    let mut format = Format::new(&text);
+    let mut format = FormatParser::new(&text);
     let mut offset = 0_usize;
     while let Some(Item { letter, bytes, padding }) = format.next(offset)? {
         match letter {

@@ -66,7 +66,7 @@ impl FieldNames {
             Reply::Set(items) => {
                 let set = lua.create_table_with_capacity(0, items.len())?;
                 for item in items {
-                    set_unless_nil(&set, self.to_lua(lua, item, resp)?, true)?;
+                    set_if_key_is_valid(&set, self.to_lua(lua, item, resp)?, true)?;
                 }
                 single_field_table(lua, &self.set, set)
             }
@@ -75,7 +75,7 @@ impl FieldNames {
             Reply::Map(pairs) | Reply::ByKey(pairs) => {
                 let map = lua.create_table_with_capacity(0, pairs.len())?;
                 for (key, value) in pairs {
-                    set_unless_nil(&map, self.to_lua(lua, key, resp)?, self.to_lua(lua, value, resp)?)?;
+                    set_if_key_is_valid(&map, self.to_lua(lua, key, resp)?, self.to_lua(lua, value, resp)?)?;
                 }
                 single_field_table(lua, &self.map, map)
             }
@@ -179,7 +179,7 @@ fn single_field_table(lua: &Lua, name: &LuaString, value: impl mlua::IntoLua) ->
 }
 
 /// Sets `table[key]` to `value`. Does nothing if `key` is `nil` or NaN, which Lua does not allow as keys.
-fn set_unless_nil(table: &Table, key: Value, value: impl mlua::IntoLua) -> mlua::Result<()> {
+fn set_if_key_is_valid(table: &Table, key: Value, value: impl mlua::IntoLua) -> mlua::Result<()> {
     match key {
         Value::Nil => Ok(()),
         Value::Number(number) if number.is_nan() => Ok(()),
@@ -195,10 +195,10 @@ pub(crate) fn error_text(text: &[u8]) -> Vec<u8> {
         Some(space) => text.split_at(space),
         None => (&b"ERR"[..], text),
     };
-    let is_break = |byte: &u8| matches!(byte, b'\r' | b'\n');
+    let is_line_break = |byte: &u8| matches!(byte, b'\r' | b'\n');
     let rest = rest.strip_prefix(b" ").unwrap_or(rest);
-    let start = rest.iter().position(|byte| !is_break(byte)).unwrap_or(rest.len());
-    let end = rest.iter().rposition(|byte| !is_break(byte)).map_or(start, |last| last + 1);
+    let start = rest.iter().position(|byte| !is_line_break(byte)).unwrap_or(rest.len());
+    let end = rest.iter().rposition(|byte| !is_line_break(byte)).map_or(start, |last| last + 1);
     [code, b" ", rest.get(start..end).unwrap_or_default()].concat()
 }
 

@@ -17,13 +17,13 @@ use crate::config::Config;
 use crate::worker::Tick;
 use crate::worker::node::Node;
 
-/// The error for a command that may add data while the node [exceeds `max-data`](Node::is_over_limit).
+/// The error for a command that may add data while the node [exceeds `max-data`](Node::is_over_max_data).
 pub const MAX_DATA_EXCEEDED: &str = "OOM command not allowed when used data > 'max-data'.";
 
 /// Whether `command` must be rejected because it may add data and the node exceeds `max-data`.
 #[inline]
 pub fn is_rejected_by_max_data(node: &Node, command: &Command) -> bool {
-    node.is_over_limit.load(Ordering::Relaxed) && command.flags.contains("denyoom")
+    node.is_over_max_data.load(Ordering::Relaxed) && command.flags.contains("denyoom")
 }
 
 /// Explains to a client why this node has not loaded the ACL users yet, and therefore serves no requests. The
@@ -108,7 +108,7 @@ impl Session {
     fn access_error(&self, command: &Command, args: Args<'_>, tick: &Tick<'_>) -> Option<Reply> {
         let (users, settings) = (&self.connections.shared.users, &self.settings);
         if settings.auth_state == AuthState::Unauthenticated {
-            if !users.are_known() && command.name != "quit" {
+            if !users.are_loaded() && command.name != "quit" {
                 return Some(Reply::error(format!("UNAVAILABLE {}", users_not_loaded_reason(tick.node))));
             }
             return (!command.flags.contains("no_auth"))

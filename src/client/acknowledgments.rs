@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn many_writes_take_bounded_memory_and_all_stay_covered() {
+    fn the_receipts_of_many_writes_are_bounded_and_cover_every_write() {
         let all: Acknowledgments = (0..1_000).map(|number| pending(2, number % 3, number)).collect();
         assert_eq!((all.pending.len(), all.final_count), (SEPARATE_RECEIPTS_MAX, None));
         for number in 0..1_000 {
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_survives_encoding() {
+    fn a_set_round_trips_through_encoding() {
         let all: Acknowledgments = [pending(1, 1, 0), Receipt::finalized(2)].into_iter().collect();
         let mut bytes = Vec::new();
         all.encode(&mut bytes);

@@ -20,7 +20,7 @@ use gyre_cluster::message::{Message, RequestId};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::pubsub::{
-    PubSubMessage, PubSubResponse, PubSubRoute, Recipients, SubscriberGroup, SubscriptionKind, Topic,
+    PubSubMessage, PubSubResponse, Recipients, RoutingView, SubscriberGroup, SubscriptionKind, Topic,
 };
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::tracking::ClientId;
@@ -210,8 +210,8 @@ pub fn publish_now(
     }
     let Recipients { clients, nodes, local } = channels.recipients(kind, channel);
     drop(channels);
-    deliver(tick.worker, shared, local, (kind, channel), message);
-    send(tick, shared, &nodes, &PubSubMessage::Deliver { kind, channel, payload: message });
+    queue_for_local_subscribers(tick.worker, shared, local, (kind, channel), message);
+    send_one_way(tick, shared, &nodes, &PubSubMessage::Deliver { kind, channel, payload: message });
     Some(clients as u64)
 }
 
@@ -227,14 +227,14 @@ async fn fan_out(
     // a queue to the point where small requests, such as ordinary reads and writes, have to wait.
     worker.wait_for_send_capacity(LARGE_REQUEST_BYTES).await;
     let Recipients { clients, nodes, local } = shared.channels.lock().recipients(kind, channel);
-    deliver(worker, shared, local, (kind, channel), message);
+    queue_for_local_subscribers(worker, shared, local, (kind, channel), message);
     let request = PubSubMessage::Deliver { kind, channel, payload: message };
     if is_chunked(channel, message) {
         let target_count = nodes.len();
         let acked_count = query_nodes(worker, nodes, &request).await.len();
         (acked_count..target_count).for_each(|_| shared.delivery_queues.count_dropped());
     } else {
-        worker.step(|tick| send(tick, shared, &nodes, &request));
+        worker.step(|tick| send_one_way(tick, shared, &nodes, &request));
     }
     clients as u64
 }
@@ -247,7 +247,7 @@ fn is_chunked(channel: &[u8], message: &[u8]) -> bool {
 }
 
 /// Sends `request` to `nodes`, without expecting a response.
-fn send(tick: &mut Tick<'_>, shared: &SharedState, nodes: &[NodeId], request: &PubSubMessage<'_>) {
+fn send_one_way(tick: &mut Tick<'_>, shared: &SharedState, nodes: &[NodeId], request: &PubSubMessage<'_>) {
     if nodes.is_empty() {
         return;
     }
@@ -300,7 +300,8 @@ pub async fn active_channels(
     pattern: &[u8],
 ) -> Vec<Vec<u8>> {
     let peers = worker.step(|tick| tick.core.live_peers().to_vec());
-    let mut names: BTreeSet<_> = shared.channels.lock().matching_names(kind, pattern).into_iter().collect();
+    let mut names: BTreeSet<_> =
+        shared.channels.lock().subscribed_names_matching(kind, pattern).into_iter().collect();
     for response in query_nodes(worker, peers, &PubSubMessage::Names { kind, pattern }).await {
         if let PubSubResponse::Names(more) = response {
             names.extend(more);
@@ -310,7 +311,7 @@ pub async fn active_channels(
 }
 
 /// Queues a message for the local workers that have subscribers.
-fn deliver(
+fn queue_for_local_subscribers(
     worker: &Worker,
     shared: &Arc<SharedState>,
     subscriber_groups: Vec<SubscriberGroup>,
@@ -324,7 +325,7 @@ fn deliver(
             shared.delivery_queues.count_dropped();
             continue;
         }
-        let message = encode(kind, pattern.as_deref(), channel, message);
+        let message = encode_for_client(kind, pattern.as_deref(), channel, message);
         for subscribers in subscribers.chunk_by(|one, next| unpack_handle(*one).0 == unpack_handle(*next).0) {
             let Some(index) = subscribers.first().map(|first| unpack_handle(*first).0) else { continue };
             if shared
@@ -338,7 +339,12 @@ fn deliver(
 }
 
 /// Encodes a message of `channel` in RESP3. `pattern` is the matching pattern, for pattern subscribers.
-fn encode(kind: SubscriptionKind, pattern: Option<&[u8]>, channel: &[u8], message: &[u8]) -> Bytes {
+fn encode_for_client(
+    kind: SubscriptionKind,
+    pattern: Option<&[u8]>,
+    channel: &[u8],
+    message: &[u8],
+) -> Bytes {
     let name = match kind {
         _ if pattern.is_some() => "pmessage",
         SubscriptionKind::Shard => "smessage",
@@ -443,7 +449,7 @@ impl Connections {
         let ring = Arc::clone(&node.rings.load().routing);
         let mut channels = self.shared.channels.lock();
         if channels.epoch() < epoch {
-            channels.set_route(PubSubRoute { local_node: node.id, ring, epoch });
+            channels.set_view(RoutingView { local_node: node.id, ring, epoch });
         }
         drop(channels);
         for member in topology.current_members().filter(|member| member.id != node.id) {
@@ -482,14 +488,14 @@ impl Connections {
             PubSubMessage::Barrier => PubSubResponse::Done,
             PubSubMessage::Deliver { kind, channel, payload: message } => {
                 let subscriber_groups = shared.channels.lock().local_subscribers(kind, channel);
-                deliver(tick.worker, shared, subscriber_groups, (kind, channel), message);
+                queue_for_local_subscribers(tick.worker, shared, subscriber_groups, (kind, channel), message);
                 PubSubResponse::Done
             }
             PubSubMessage::Count { kind, name } => {
                 PubSubResponse::Number(shared.channels.lock().subscriber_count(kind, name) as u64)
             }
             PubSubMessage::Names { kind, pattern } => {
-                PubSubResponse::Names(shared.channels.lock().matching_names(kind, pattern))
+                PubSubResponse::Names(shared.channels.lock().subscribed_names_matching(kind, pattern))
             }
             PubSubMessage::Publish { kind, channel, payload: message } => {
                 let (worker, shared) = (Rc::clone(tick.worker), Arc::clone(shared));
@@ -553,8 +559,10 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_encoded_by_its_subscription_type() {
-        let text = |kind, pattern| String::from_utf8(encode(kind, pattern, b"c", b"hi").to_vec()).unwrap();
+    fn the_encoding_of_a_message_depends_on_the_subscription_kind() {
+        let text = |kind, pattern| {
+            String::from_utf8(encode_for_client(kind, pattern, b"c", b"hi").to_vec()).unwrap()
+        };
         assert_eq!(text(SubscriptionKind::Channel, None), ">3\r\n$7\r\nmessage\r\n$1\r\nc\r\n$2\r\nhi\r\n");
         assert_eq!(text(SubscriptionKind::Shard, None), ">3\r\n$8\r\nsmessage\r\n$1\r\nc\r\n$2\r\nhi\r\n");
         let by_pattern = text(SubscriptionKind::Channel, Some(b"*"));

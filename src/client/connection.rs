@@ -205,7 +205,7 @@ pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut reader: S
             // If the client's earlier requests are still waiting to start, the client may be blocked in
             // sending more, and would never read the out-of-memory error. Close the connection at once in
             // that case.
-            if connection.session.borrow().is_stalled() {
+            if connection.session.borrow().is_waiting() {
                 connection.close();
             }
             connection.session.borrow_mut().reject_input();

@@ -145,7 +145,7 @@ impl Connections {
     /// waiting, also schedules another attempt to start that request.
     fn after_completion(&self, connection: &Connection) {
         self.mark_dirty(connection);
-        if connection.session.borrow().is_stalled() {
+        if connection.session.borrow().is_waiting() {
             self.resume_later(connection.index);
         }
     }

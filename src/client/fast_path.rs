@@ -39,7 +39,7 @@ pub fn get(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
     match tick.shell.last_read {
         LocalReadResult::Nothing => {}
         LocalReadResult::Bytes(bytes) => session.pipeline.expect_reply_bytes(bytes),
-        LocalReadResult::OnDisk => session.pipeline.expect_disk_read(),
+        LocalReadResult::Deferred => session.pipeline.expect_disk_read(),
     }
     Some(Dispatch::Started)
 }

@@ -21,7 +21,7 @@ const READ_ENTRY_BYTES: usize = 256;
 /// Each byte of a key name beyond this length is charged an extra [`LONG_NAME_COST_FACTOR`] bytes. The reason
 /// is that a commit copies the name many times: into messages, intents, rows, RocksDB index blocks and hints.
 /// All of those copies are made on the event loop, which is not the case for a long value.
-const SHORT_NAME_BYTES: usize = 1 << 10;
+const SHORT_NAME_BYTES_MAX: usize = 1 << 10;
 const LONG_NAME_COST_FACTOR: usize = 32;
 
 /// The memory that one command or one transaction holds. Dropping it returns that memory to the budget.
@@ -107,7 +107,7 @@ impl Footprint {
             // Cap the charge, so that a key that is larger than the budget remains usable.
             usage.read_bytes += bytes.min(cx.shared().request_memory.bytes_max() / 4 * 3);
         }
-        let long_name_bytes = key.key.len().saturating_sub(SHORT_NAME_BYTES);
+        let long_name_bytes = key.key.len().saturating_sub(SHORT_NAME_BYTES_MAX);
         usage.read_bytes += READ_ENTRY_BYTES + key.key.len() + LONG_NAME_COST_FACTOR * long_name_bytes;
         usage.reserve(cx)
     }

@@ -91,7 +91,7 @@ pub fn of(node: &Node) -> Health {
     let mut inputs = HealthInputs {
         bootstrap_wait_reason: topology.is_none().then(|| node.control.load().bootstrap_wait_reason.clone()),
         is_clock_trusted: node.clock.is_trusted(),
-        lacks_users: !node.has_users.load(Ordering::Relaxed),
+        lacks_users: !node.are_users_loaded.load(Ordering::Relaxed),
         coverage: ring.coverage(|id| is_live(id) && !node.is_full(id)),
         ..HealthInputs::default()
     };
@@ -130,7 +130,7 @@ fn evaluate(inputs: HealthInputs) -> Health {
     } else if let Some(bootstrap_wait_reason) = bootstrap_wait_reason {
         (HealthState::Bootstrapping, format!("the cluster has not formed yet: {bootstrap_wait_reason}"))
     } else if !coverage.is_complete() {
-        let without_quorum = total - coverage.ok;
+        let without_quorum = total - coverage.majority;
         (
             HealthState::Unavailable,
             format!("{without_quorum} of {total} slots have no quorum{affected_nodes}"),
@@ -164,7 +164,8 @@ mod tests {
     use super::*;
 
     fn inputs(ok: u32, redundant: u32) -> HealthInputs {
-        let coverage = Coverage { assigned: u32::from(SLOTS), ok, redundant, ..Coverage::default() };
+        let coverage =
+            Coverage { assigned: u32::from(SLOTS), majority: ok, redundant, ..Coverage::default() };
         HealthInputs { is_clock_trusted: true, coverage, ..HealthInputs::default() }
     }
 

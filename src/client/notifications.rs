@@ -129,7 +129,7 @@ impl WrittenKey {
         let command_event = (self.class, self.event.as_str());
         // As in Redis, XACK publishes no event, and commands that read or claim entries publish one only if
         // they create a consumer.
-        let consumers = |record: &Record| record.elements().map_or(0, stream::consumers);
+        let consumers = |record: &Record| record.elements().map_or(0, stream::consumer_count);
         if self.event == "xack"
             || self.event == CREATE_CONSUMER_EVENT && consumers(after) <= consumers(before)
         {

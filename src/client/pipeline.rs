@@ -28,16 +28,16 @@ const EXPECTED_BYTES_MIN: usize = 64 << 10;
 /// The minimum expected size of a reply whose value must be read from disk. It is higher than for other
 /// replies, because long strings are read from disk. Together with [`REPLY_BYTES_MAX`], it limits a
 /// connection to as many concurrent disk reads as its worker has threads for disk reads.
-const EXPECTED_BYTES_DISK: usize = 256 << 10;
+const EXPECTED_DISK_READ_BYTES_MIN: usize = 256 << 10;
 /// The expected reply size on a new connection.
-const EXPECTED_BYTES_START: usize = 1 << 20;
+const INITIAL_EXPECTED_BYTES: usize = 1 << 20;
 
 /// This much of a connection's output does not count against the node's memory budget. Memory for further
 /// output is reserved from the budget in multiples of this size.
 const UNCOUNTED_OUTPUT_BYTES: usize = 128 << 10;
 /// A reply of at least this size is replaced by an error if it does not fit in the budget. A smaller reply
 /// that does not fit is still sent, but further commands wait until the client has read enough output.
-const COUNTED_BYTES_MIN: usize = 64 << 10;
+const REJECTABLE_REPLY_BYTES_MIN: usize = 64 << 10;
 /// The error that replaces the reply of a read-only command if that reply does not fit in the budget.
 const REPLY_TOO_LARGE: &str = "OOM the reply needs more memory than the node has left for requests in progress: read \
                                less at once, retry later, or raise 'memory'";
@@ -88,7 +88,7 @@ impl Access {
     }
 
     /// Whether a command with this access may start while `earlier` is in flight on the same key.
-    fn allows_after(self, earlier: Access) -> bool {
+    fn may_overlap_with(self, earlier: Access) -> bool {
         self == earlier && matches!(self, Access::Read | Access::BlindWrite | Access::Add)
     }
 }
@@ -133,7 +133,7 @@ pub struct Pipeline {
     head_sequence: u32,
     in_flight: usize,
     /// The total actual or expected size of the replies in `reply_slots`.
-    slot_bytes: usize,
+    reply_slot_bytes: usize,
     /// The expected size of a reply whose size is unknown.
     expected_bytes: usize,
     /// The share of the node's memory budget that the replies hold.
@@ -153,8 +153,8 @@ impl Pipeline {
             reply_slots: VecDeque::new(),
             head_sequence: first_sequence,
             in_flight: 0,
-            slot_bytes: 0,
-            expected_bytes: EXPECTED_BYTES_START,
+            reply_slot_bytes: 0,
+            expected_bytes: INITIAL_EXPECTED_BYTES,
             memory,
             is_over_budget: false,
         }
@@ -167,7 +167,7 @@ impl Pipeline {
 
     /// Whether the limit on reply memory allows another command to start.
     pub fn has_capacity(&self) -> bool {
-        self.unsent_bytes() + self.slot_bytes
+        self.unsent_bytes() + self.reply_slot_bytes
             < if self.is_over_budget { UNCOUNTED_OUTPUT_BYTES } else { REPLY_BYTES_MAX }
     }
 
@@ -259,7 +259,7 @@ impl Pipeline {
         }
         self.reply_slots.iter().filter_map(|slot| slot.pending.as_ref()).all(|earlier| {
             earlier.access != Access::Barrier
-                && (earlier.key_hash != key_hash || access.allows_after(earlier.access))
+                && (earlier.key_hash != key_hash || access.may_overlap_with(earlier.access))
         })
     }
 
@@ -274,7 +274,7 @@ impl Pipeline {
     pub fn begin(&mut self, pending: PendingCommand) -> u32 {
         let sequence = self.next_sequence();
         let bytes = if pending.shape.is_short() { 0 } else { self.expected_bytes };
-        self.slot_bytes += bytes;
+        self.reply_slot_bytes += bytes;
         self.reply_slots.push_back(ReplySlot { pending: Some(pending), bytes, reply: Vec::new() });
         self.in_flight += 1;
         sequence
@@ -282,7 +282,7 @@ impl Pipeline {
 
     /// Marks the most recently started command as a disk read, whose reply may be large.
     pub fn expect_disk_read(&mut self) {
-        self.expect_reply_bytes(self.expected_bytes.max(EXPECTED_BYTES_DISK));
+        self.expect_reply_bytes(self.expected_bytes.max(EXPECTED_DISK_READ_BYTES_MIN));
         if let Some(pending) = self.reply_slots.back_mut().and_then(|slot| slot.pending.as_mut()) {
             pending.access = Access::DiskRead;
         }
@@ -291,7 +291,7 @@ impl Pipeline {
     /// Sets the expected reply size of the most recently started command.
     pub fn expect_reply_bytes(&mut self, bytes: usize) {
         if let Some(slot) = self.reply_slots.back_mut() {
-            self.slot_bytes = self.slot_bytes - slot.bytes + bytes;
+            self.reply_slot_bytes = self.reply_slot_bytes - slot.bytes + bytes;
             slot.bytes = bytes;
         }
     }
@@ -333,7 +333,7 @@ impl Pipeline {
         let slot = self.reply_slots.get_mut(index)?;
         let PendingCommand { resp, shape, command, started_us, is_suppressed, .. } = slot.pending.take()?;
         self.in_flight -= 1;
-        self.slot_bytes -= slot.bytes;
+        self.reply_slot_bytes -= slot.bytes;
         // The oldest command's reply is written directly after the output that is ready to be sent.
         let mut out = if index == 0 { std::mem::take(self.tail()) } else { Vec::new() };
         let before = out.len();
@@ -341,7 +341,7 @@ impl Pipeline {
             write(&mut out, resp, shape);
         }
         let reply_bytes = out.len() - before;
-        if reply_bytes >= COUNTED_BYTES_MIN && !self.reserve(out.len()) {
+        if reply_bytes >= REJECTABLE_REPLY_BYTES_MIN && !self.reserve(out.len()) {
             out.truncate(before);
             out.shrink_to_fit();
             let error = if command.flags.contains("readonly") { REPLY_TOO_LARGE } else { REPLY_DROPPED };
@@ -353,7 +353,7 @@ impl Pipeline {
             self.output_completed_replies();
             self.reserve_for_output();
         } else if let Some(slot) = self.reply_slots.get_mut(index) {
-            self.slot_bytes += out.len();
+            self.reply_slot_bytes += out.len();
             (slot.bytes, slot.reply) = (out.len(), out);
         }
         if !shape.is_short() {
@@ -374,7 +374,7 @@ impl Pipeline {
         // `IN_FLIGHT_MAX` does not limit the number of these replies, so count the size of the `ReplySlot`
         // too. Otherwise a huge number of tiny replies could pile up.
         let bytes = reply.len() + size_of::<ReplySlot>();
-        self.slot_bytes += bytes;
+        self.reply_slot_bytes += bytes;
         self.reply_slots.push_back(ReplySlot { pending: None, bytes, reply });
     }
 
@@ -430,7 +430,7 @@ impl Pipeline {
     /// Moves the completed replies at the front of `reply_slots` to the output.
     fn output_completed_replies(&mut self) {
         while let Some(ReplySlot { pending: None, bytes, reply }) = self.reply_slots.front_mut() {
-            self.slot_bytes -= *bytes;
+            self.reply_slot_bytes -= *bytes;
             let reply = std::mem::take(reply);
             if reply.len() < OUTPUT_CHUNK_BYTES {
                 self.tail().extend_from_slice(&reply);

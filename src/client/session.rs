@@ -74,7 +74,7 @@ pub struct Session {
     /// be shared without a copy.
     large_request: Option<Bytes>,
     /// What the next request is waiting for, if anything.
-    stall: Option<Stall>,
+    waiting_for: Option<WaitingFor>,
     /// Whether `CLIENT TRACKING` or a command that changes subscriptions is in flight. Until that command
     /// completes, no other command starts, and pub/sub messages are queued after its reply.
     is_subscribing: bool,
@@ -111,7 +111,7 @@ pub enum Dispatch {
 
 /// What a session's next request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stall {
+enum WaitingFor {
     /// The completion of conflicting commands in flight. This needs no action by the client.
     Commands,
     /// Capacity for replies. The wait can be long: some clients send all requests before they read a reply.
@@ -144,7 +144,7 @@ impl Session {
             missing_bytes: 0,
             parsed_bytes: None,
             large_request: None,
-            stall: None,
+            waiting_for: None,
             is_subscribing: false,
             batch: None,
             batches_in_flight: Vec::new(),
@@ -160,38 +160,39 @@ impl Session {
     }
 
     /// Whether the next request is waiting.
-    pub fn is_stalled(&self) -> bool {
-        self.stall.is_some()
+    pub fn is_waiting(&self) -> bool {
+        self.waiting_for.is_some()
     }
 
     /// Whether the next request is waiting for capacity in the queues to peers.
     pub fn waits_for_peer_capacity(&self) -> bool {
-        self.stall == Some(Stall::PeerCapacity)
+        self.waiting_for == Some(WaitingFor::PeerCapacity)
     }
 
     /// Whether the next request was waiting for reply capacity, which is now available.
     pub fn has_regained_capacity(&self) -> bool {
-        self.stall == Some(Stall::ReplyCapacity) && self.pipeline.has_capacity()
+        self.waiting_for == Some(WaitingFor::ReplyCapacity) && self.pipeline.has_capacity()
     }
 
     /// Whether to read more from the client. While the next request waits, reading stops, except in two
     /// cases: the request waits for reply capacity (the client might send all its requests before it reads),
     /// or a command blocks (only a read detects a disconnect). Even then, it stops at `buffer_bytes_max`.
     pub fn accepts_input(&self, buffer_bytes_max: usize) -> bool {
-        let keeps_reading = |stall| {
-            stall == Stall::ReplyCapacity
+        let keeps_reading = |waiting_for| {
+            waiting_for == WaitingFor::ReplyCapacity
                 || self.entry.is_blocked()
                 || Rc::strong_count(&self.disconnect_watchers) > 1
         };
-        let has_capacity =
-            self.stall.is_none_or(|stall| keeps_reading(stall) && self.buffer.len() < buffer_bytes_max);
+        let has_capacity = self
+            .waiting_for
+            .is_none_or(|waiting_for| keeps_reading(waiting_for) && self.buffer.len() < buffer_bytes_max);
         !self.is_closing && !self.input_ended && has_capacity
     }
 
     /// Whether at least `buffer_bytes_max` of requests are buffered, and none can start until the client
     /// reads replies.
     pub fn is_input_full(&self, buffer_bytes_max: usize) -> bool {
-        self.stall == Some(Stall::ReplyCapacity) && self.buffer.len() >= buffer_bytes_max
+        self.waiting_for == Some(WaitingFor::ReplyCapacity) && self.buffer.len() >= buffer_bytes_max
     }
 
     /// Whether the client has shut down its sending side.
@@ -201,19 +202,19 @@ impl Session {
 
     /// Whether all commands have completed, and no more will start.
     pub fn is_finished(&self) -> bool {
-        (self.is_closing || self.input_ended && self.stall.is_none()) && self.pipeline.in_flight() == 0
+        (self.is_closing || self.input_ended && self.waiting_for.is_none()) && self.pipeline.in_flight() == 0
     }
 
     /// Starts requests from the read buffer until no complete request is left, or the next one must wait.
     pub fn process_requests(&mut self, tick: &mut Tick<'_>) {
         let has_capacity = tick.shell.outboxes.have_capacity(tick.now.mono, false);
-        self.stall = (!has_capacity).then_some(Stall::PeerCapacity);
+        self.waiting_for = (!has_capacity).then_some(WaitingFor::PeerCapacity);
         self.missing_bytes = 0;
         let mut parser = std::mem::take(&mut self.parser);
         let mut buffer = std::mem::take(&mut self.buffer);
-        while !self.is_closing && self.stall.is_none() {
+        while !self.is_closing && self.waiting_for.is_none() {
             if !self.pipeline.has_capacity() {
-                self.stall = Some(Stall::ReplyCapacity);
+                self.waiting_for = Some(WaitingFor::ReplyCapacity);
                 break;
             }
             if let Some(request) = self.large_request.take() {
@@ -240,7 +241,7 @@ impl Session {
                     }
                     Dispatch::Blocked => {
                         self.parsed_bytes = Some(consumed);
-                        self.stall = Some(Stall::Commands);
+                        self.waiting_for = Some(WaitingFor::Commands);
                     }
                 },
                 Ok(Parsed::Empty { consumed }) => buffer.advance(consumed),
@@ -280,15 +281,15 @@ impl Session {
     /// for it.
     fn dispatch_large(&mut self, request: Bytes, parser: &Parser, tick: &mut Tick<'_>) {
         if !tick.shell.outboxes.have_capacity(tick.now.mono, true) {
-            self.stall = Some(Stall::PeerCapacity);
+            self.waiting_for = Some(WaitingFor::PeerCapacity);
         } else {
             tick.shell.outboxes.shared_buffers.register(request.clone());
             if let Dispatch::Blocked = self.dispatch_monitored(parser.args(&request), tick) {
-                self.stall = Some(Stall::Commands);
+                self.waiting_for = Some(WaitingFor::Commands);
             }
             tick.shell.outboxes.shared_buffers.register(Bytes::new());
         }
-        self.large_request = self.stall.map(|_| request);
+        self.large_request = self.waiting_for.map(|_| request);
     }
 
     /// Sends the client an out-of-band push message. Does nothing in RESP2, which has no push messages.
@@ -362,7 +363,7 @@ impl Session {
         if self.settings.multi.is_some() && !command.bypasses_multi_queue() {
             return self.queue(command, args, tick);
         }
-        if !self.is_tracked_or_notified(command, tick)
+        if !self.must_bypass_fast_path(command, tick)
             && let Some(fast_path) = command.fast_path
             && let Some(dispatch) = fast_path(FastPathRequest { session: self, command, args, tick })
         {
@@ -386,7 +387,7 @@ impl Session {
 
     /// Whether `command` must bypass the [fast path](super::fast_path): either client-side caching must track
     /// the keys that it reads, or it is a write that causes invalidations or keyspace notifications.
-    fn is_tracked_or_notified(&self, command: &Command, tick: &Tick<'_>) -> bool {
+    fn must_bypass_fast_path(&self, command: &Command, tick: &Tick<'_>) -> bool {
         let (is_tracked, is_notified) =
             (tick.node.are_keys_tracked(), tick.config.notify_keyspace_events.is_enabled());
         is_tracked && self.settings.tracking.is_some()
@@ -443,7 +444,7 @@ impl Session {
         }
         // Do this first: if the command is RESET, it logs the client out, and the login timeout starts now.
         self.mark_active(tick);
-        let (was_subscriber, earlier_user) = (self.settings.is_subscriber(), self.settings.user.id);
+        let (was_subscriber, earlier_user_id) = (self.settings.is_subscriber(), self.settings.user.id);
         let mut cx = ImmediateContext {
             settings: &mut self.settings,
             node: tick.node,
@@ -479,7 +480,7 @@ impl Session {
             ReplyMode::Off | ReplyMode::SkipNext => {}
         }
         self.is_closing |= self.settings.close_after_reply
-            || self.settings.user.id != earlier_user && !self.may_keep_subscriptions();
+            || self.settings.user.id != earlier_user_id && !self.may_keep_subscriptions();
         Dispatch::Started
     }
 
@@ -523,10 +524,13 @@ impl Session {
         let is_multi_key_write = transaction_request::is_multi_key_write(command, args);
         let is_notified = tick.config.notify_keyspace_events.is_enabled() && command.flags.contains("write");
         let written_keys = is_notified.then(|| notifications::written_keys(command, args, self.settings.db));
-        let is_cached =
-            self.settings.tracking.as_mut().is_some_and(|tracking| tracking.caches_reply(command, sequence));
+        let is_reply_cached = self
+            .settings
+            .tracking
+            .as_mut()
+            .is_some_and(|tracking| tracking.record_if_reply_is_cached(command, sequence));
         let (worker, connections) = (Rc::clone(tick.worker), Rc::clone(&self.connections));
-        let cx = CommandContext::new(worker, connections, self.index, &self.settings, is_cached);
+        let cx = CommandContext::new(worker, connections, self.index, &self.settings, is_reply_cached);
         let permit = Rc::clone(&self.permit);
         tokio::task::spawn_local(async move {
             let _permit = permit;

@@ -108,9 +108,10 @@ fn is_password(arguments: &[&[u8]], index: usize) -> bool {
     if is(0, "acl") {
         return is(1, "setuser") && index > 1;
     }
-    let is_set = is(0, "config") && is(1, "set") && index % 2 == 1;
+    let is_config_value = is(0, "config") && is(1, "set") && index % 2 == 1;
     is(0, "auth") && index > 0
-        || is_set && follows(&["requirepass", "cluster-secret", "cluster-secret-secondary", "masterauth"])
+        || is_config_value
+            && follows(&["requirepass", "cluster-secret", "cluster-secret-secondary", "masterauth"])
 }
 
 /// Truncates a long argument as Redis does.
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_of_zero_keeps_nothing() {
+    fn a_maximum_length_of_zero_keeps_no_entries() {
         let log = SlowLog::default();
         log.record(0, 1, 1, [&b"ping"[..]].into_iter(), CLIENT.parse().unwrap(), b"");
         assert_eq!(log.len(), 0);

@@ -23,17 +23,18 @@ const UNAUTHENTICATED_OUTPUT_LIMIT: OutputLimit =
 #[derive(Debug, Default)]
 pub struct OutputLimitTracker {
     /// The time at which the output rose above the soft limit; `None` while it is within that limit.
-    above_since: Option<MonoMicros>,
+    above_soft_limit_since: Option<MonoMicros>,
 }
 
 impl OutputLimitTracker {
     /// Whether `bytes` of unread output exceed `limit` at `now`, by the same rules as in Redis.
     pub fn exceeds_limit(&mut self, bytes: usize, limit: OutputLimit, now: MonoMicros) -> bool {
         let is_above = limit.soft_bytes > 0 && bytes > limit.soft_bytes;
-        self.above_since = is_above.then(|| self.above_since.unwrap_or(now));
-        let is_soft_limit_expired =
-            self.above_since.is_some_and(|since| now.since(since) > Duration::from_secs(limit.soft_seconds));
-        is_soft_limit_expired || limit.hard_bytes > 0 && bytes > limit.hard_bytes
+        self.above_soft_limit_since = is_above.then(|| self.above_soft_limit_since.unwrap_or(now));
+        let is_above_for_too_long = self
+            .above_soft_limit_since
+            .is_some_and(|since| now.since(since) > Duration::from_secs(limit.soft_seconds));
+        is_above_for_too_long || limit.hard_bytes > 0 && bytes > limit.hard_bytes
     }
 }
 

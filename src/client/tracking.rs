@@ -68,16 +68,16 @@ pub enum TrackingMode {
 
 impl ClientTracking {
     /// Whether the client caches what the next command reads. Consumes a pending `CLIENT CACHING`.
-    pub fn is_next_cached(&mut self) -> bool {
+    pub fn take_caching_decision(&mut self) -> bool {
         self.caching_override.take().unwrap_or(self.mode != TrackingMode::OptIn)
     }
 
     /// Whether the client caches what `command` reads. This includes the reads of the commands that an `EXEC`
     /// or a script runs. If the client caches them, records `sequence` as `last_cached_sequence`.
-    pub fn caches_reply(&mut self, command: &Command, sequence: u32) -> bool {
+    pub fn record_if_reply_is_cached(&mut self, command: &Command, sequence: u32) -> bool {
         let reads = command.flags.contains("readonly")
             || matches!(command.name, "exec" | "eval" | "evalsha" | "fcall");
-        let is_cached = self.is_next_cached() && reads;
+        let is_cached = self.take_caching_decision() && reads;
         if is_cached {
             self.last_cached_sequence = Some(sequence);
         }

@@ -311,7 +311,7 @@ pub async fn run(cx: &CommandContext, request: &Rc<TransactionRequest>) -> Reply
     let (groups, member) = (&cx.connections().transaction_groups, GroupMember::new(cx, request));
     let group_key = request.first_key().map(|key| key.hash64()).filter(|_| !request.is_contended);
     if group_key.is_none() && !request.is_contended {
-        return run_as_group(&mut vec![member], |_| ()).await.pop().unwrap_or(Reply::Null);
+        return run_in_one_transaction(&mut vec![member], |_| ()).await.pop().unwrap_or(Reply::Null);
     }
     let (group_key, own_worker) = ((request.levels, group_key), cx.worker().index);
     let worker = *cx.shared().group_workers.lock().entry(group_key).or_insert(own_worker);
@@ -321,8 +321,8 @@ pub async fn run(cx: &CommandContext, request: &Rc<TransactionRequest>) -> Reply
         return reply;
     }
     let (reply_sender, reply) = oneshot::channel();
-    let is_running = groups.borrow().contains_key(&group_key);
-    if is_running {
+    let is_group_running = groups.borrow().contains_key(&group_key);
+    if is_group_running {
         let queued_memory = Footprint::default();
         if let Err(error) = queued_memory.add_value(cx, request.memory_bytes()) {
             return error.into();
@@ -367,7 +367,7 @@ fn next_group(cx: &CommandContext, group_key: GroupKey) -> Option<Vec<GroupMembe
 /// Runs `members`, together with any requests that join the group while they run, and sends each member its
 /// reply. If the first member has no `reply_sender`, its reply is returned instead.
 async fn run_group(groups: &TransactionGroups, group_key: GroupKey, mut members: Vec<GroupMember>) -> Reply {
-    let replies = run_as_group(&mut members, |members| {
+    let replies = run_in_one_transaction(&mut members, |members| {
         if members.len() < GROUP_SIZE_MAX
             && let Some(waiting) = groups.borrow_mut().get_mut(&group_key)
         {
@@ -431,7 +431,7 @@ impl GroupMember {
 
 /// Runs all `members` as one transaction, including those that `add_members` appends while they run. Returns
 /// the reply of each.
-async fn run_as_group(
+async fn run_in_one_transaction(
     members: &mut Vec<GroupMember>,
     add_members: impl Fn(&mut Vec<GroupMember>),
 ) -> Vec<Reply> {
@@ -529,7 +529,7 @@ async fn run_individually(members: &[GroupMember], error_reply: Reply) -> Vec<Re
             killed_reply: member.killed_reply.clone(),
             ..GroupMember::new(&member.cx, &member.request)
         }];
-        let reply = Box::pin(run_as_group(&mut group, |_| ())).await;
+        let reply = Box::pin(run_in_one_transaction(&mut group, |_| ())).await;
         // The reply is held until all members have run, so it counts against the memory budget. This member
         // has already finished, so its reply is kept even if it exceeds the budget. Only later members can
         // fail for lack of memory.

@@ -41,7 +41,7 @@ const OUTCOME_UNKNOWN: CommandError = CommandError::Cluster(Failure::Timeout { n
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The memory overhead of an argument, summed over all copies that a transaction makes of it.
-const ARGUMENT_BYTES: usize = 64;
+const ARGUMENT_OVERHEAD_BYTES: usize = 64;
 
 /// The assumed upper bound on the clock skew between nodes.
 const CLOCK_SKEW_MAX_MS: u64 = 2_000;
@@ -175,9 +175,11 @@ impl TransactionRequest {
 
     /// An estimate of the memory that the request's arguments and watched keys take, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        let arguments =
-            self.commands.iter().map(|command| command.args().bytes() + ARGUMENT_BYTES * command.len());
-        arguments.chain(self.watched.iter().map(|watched| watched.key.len() + ARGUMENT_BYTES)).sum()
+        let arguments = self
+            .commands
+            .iter()
+            .map(|command| command.args().bytes() + ARGUMENT_OVERHEAD_BYTES * command.len());
+        arguments.chain(self.watched.iter().map(|watched| watched.key.len() + ARGUMENT_OVERHEAD_BYTES)).sum()
     }
 
     /// Whether one of the request's commands runs a script or a function.
@@ -232,11 +234,11 @@ impl TransactionRequest {
         if node == cx.node().id || !self.is_forwardable(cx) {
             return transaction::run(cx, self).await;
         }
-        let commands = self.encode();
-        cx.worker().wait_for_send_capacity(commands.len()).await;
+        let encoded = self.encode();
+        cx.worker().wait_for_send_capacity(encoded.len()).await;
         let outcome = cx
             .worker()
-            .execute(|core, shell, now, tag| core.run_transaction_on(shell, now, tag, node, commands))
+            .execute(|core, shell, now, tag| core.run_transaction_on(shell, now, tag, node, encoded))
             .await;
         match outcome {
             Outcome::RpcReplies(mut responses) => match responses.pop() {
@@ -253,9 +255,9 @@ impl TransactionRequest {
         if !self.is_forwardable(cx) {
             return None;
         }
-        let (commands, (sender, reply)) = (self.encode(), oneshot::channel());
+        let (encoded, (sender, reply)) = (self.encode(), oneshot::channel());
         cx.node().on_worker(worker, move |worker| {
-            worker.clients().run(worker, RequestOrigin::Worker(sender), &commands);
+            worker.clients().run(worker, RequestOrigin::Worker(sender), &encoded);
         });
         Some(reply.await.map_or_else(|_| outcome_unknown(cx), |reply| self.decode_reply(cx, reply)))
     }
@@ -383,14 +385,14 @@ impl TransactionRequest {
         };
         cx.add_receipts(acknowledgments.receipts());
         bytes.drain(..bytes.len() - rest.len());
-        let Some(changed_keys) = &self.changed_keys else { return parse_raw_reply(bytes) };
+        let Some(changed_keys) = &self.changed_keys else { return wrap_encoded_reply(bytes) };
         let Some((args, reply)) = split_request(&mut Parser::new(), &bytes) else {
             return OUTCOME_UNKNOWN.into();
         };
         changed_keys.replace(
             args.from(0).filter_map(<[u8]>::split_first).map(|(db, key)| (*db, key.to_vec())).collect(),
         );
-        parse_raw_reply(reply.to_vec())
+        wrap_encoded_reply(reply.to_vec())
     }
 }
 
@@ -428,7 +430,7 @@ pub(super) fn encode_request<'a>(out: &mut Vec<u8>, args: impl ExactSizeIterator
 }
 
 /// Wraps a reply that another node has already encoded.
-fn parse_raw_reply(bytes: Vec<u8>) -> Reply {
+fn wrap_encoded_reply(bytes: Vec<u8>) -> Reply {
     match bytes.strip_prefix(b"-") {
         // Errors are decoded, so that the metrics count them as errors.
         Some(error) => Reply::Error(String::from_utf8_lossy(error.trim_ascii_end()).into_owned().into()),
@@ -453,9 +455,9 @@ pub async fn run_command(cx: &CommandContext, command: &'static Command, argumen
             Handler::Subcommands => table::wrong_arity(command),
         }
     };
-    let is_notified =
+    let should_notify =
         cx.node().config.load().notify_keyspace_events.is_enabled() && command.flags.contains("write");
-    if is_notified {
+    if should_notify {
         let written_keys = notifications::written_keys(command, args, cx.db());
         Box::pin(notifications::run_and_notify(cx, written_keys, running)).await
     } else {

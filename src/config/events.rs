@@ -6,9 +6,9 @@ use std::fmt;
 /// `E` (keyevent). A letter's index is its bit in [`KeyEvents`].
 const LETTERS: &str = "g$lshzxetdnKE";
 /// The alias `A` ("all") stands for this many letters at the start of [`LETTERS`].
-const ALL: usize = 10;
+const ALIAS_LETTER_COUNT: usize = 10;
 /// The bits of `K` and `E`.
-const CHANNELS: u16 = 0b11 << 11;
+const CHANNEL_BITS: u16 = 0b11 << 11;
 
 /// A set of event classes and of the channel types (keyspace, keyevent) on which they are published.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,7 +18,7 @@ impl KeyEvents {
     /// Parses Redis's flag letters, in any order. Key miss events (`m`) are not supported.
     pub fn parse(text: &str) -> Option<KeyEvents> {
         let bit = |letter| match letter {
-            'A' => Some((1 << ALL) - 1),
+            'A' => Some((1 << ALIAS_LETTER_COUNT) - 1),
             _ => LETTERS.find(letter).map(|index| 1 << index),
         };
         text.chars().try_fold(KeyEvents(0), |KeyEvents(bits), letter| Some(KeyEvents(bits | bit(letter)?)))
@@ -32,14 +32,17 @@ impl KeyEvents {
     /// Whether any channel type is enabled. This is called for every command, so it must be cheap.
     #[inline]
     pub fn is_enabled(self) -> bool {
-        self.0 & CHANNELS != 0
+        self.0 & CHANNEL_BITS != 0
     }
 }
 
 impl fmt::Display for KeyEvents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let has_all = LETTERS.chars().take(ALL).all(|letter| self.has(letter));
-        let letters = LETTERS.chars().skip(if has_all { ALL } else { 0 }).filter(|letter| self.has(*letter));
+        let has_all = LETTERS.chars().take(ALIAS_LETTER_COUNT).all(|letter| self.has(letter));
+        let letters = LETTERS
+            .chars()
+            .skip(if has_all { ALIAS_LETTER_COUNT } else { 0 })
+            .filter(|letter| self.has(*letter));
         write!(f, "{}{}", if has_all { "A" } else { "" }, letters.collect::<String>())
     }
 }

@@ -18,7 +18,7 @@ const ASSUMED_MACHINE_BYTES: usize = 2 << 30;
 /// A memtable's size is `memory` divided by this, but at most [`MEMTABLE_MAX`].
 const MEMTABLE_DIVISOR: usize = 16;
 /// Number of memtables that can be full at a time.
-const MEMTABLES: usize = 3;
+const MEMTABLE_COUNT_MAX: usize = 3;
 /// Maximum derived size of a memtable, in bytes. Larger memtables do not speed up writes, and slow down crash
 /// recovery.
 const MEMTABLE_MAX: usize = 64 << 20;
@@ -33,7 +33,7 @@ const ACCESS_TRACKING_DIVISOR: usize = 16;
 const REQUEST_BUDGET_DIVISOR: usize = 4;
 /// Minimum memory budget for requests: enough for one value as long as the default `proto-max-bulk-len` (512
 /// MiB), plus headroom.
-const REQUESTS_BYTES_MIN: usize = 640 << 20;
+const REQUEST_BUDGET_BYTES_MIN: usize = 640 << 20;
 
 /// Memory available to this process, in bytes: the smaller of physical memory and the tightest limit of an
 /// enclosing cgroup (a container or systemd unit).
@@ -52,7 +52,7 @@ impl Config {
     pub(super) fn set_memory(&mut self, memory: usize) {
         self.memory = memory;
         self.memtable_size = (memory / MEMTABLE_DIVISOR).min(MEMTABLE_MAX);
-        let caches = memory - MEMTABLES * self.memtable_size;
+        let caches = memory - MEMTABLE_COUNT_MAX * self.memtable_size;
         self.block_cache_size = caches / 3;
         self.row_cache_size = caches / 3 * 2 / (1 + KEY_FILTER_DIVISOR) * KEY_FILTER_DIVISOR;
     }
@@ -67,14 +67,14 @@ impl Config {
     /// progress may hold together, in bytes.
     pub fn request_bytes_max(&self) -> usize {
         let longest_value = self.proto_max_bulk_len.saturating_add(self.proto_max_bulk_len / 4);
-        (self.memory / REQUEST_BUDGET_DIVISOR).max(REQUESTS_BYTES_MIN).max(longest_value)
+        (self.memory / REQUEST_BUDGET_DIVISOR).max(REQUEST_BUDGET_BYTES_MIN).max(longest_value)
     }
 
     /// Total size limit of caches and memtables, in bytes. Equals `memory` unless one of the sizes was set
     /// explicitly. Includes the key filter, which records which keys exist.
     pub fn total_cache_bytes(&self) -> usize {
         [
-            MEMTABLES * self.memtable_size,
+            MEMTABLE_COUNT_MAX * self.memtable_size,
             self.block_cache_size,
             self.row_cache_size,
             self.row_cache_size / KEY_FILTER_DIVISOR,

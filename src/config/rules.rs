@@ -20,8 +20,8 @@ accepting connections from the outside.";
 
 /// Whether a client with the address `client_ip` is rejected with [`PROTECTED_MODE_TEXT`]: protected mode is
 /// on, no password is set, and the client is not on loopback.
-pub fn protected_mode_denies(config: &Config, peer: IpAddr) -> bool {
-    config.protected_mode && config.requirepass.is_empty() && !is_loopback(peer)
+pub fn protected_mode_denies(config: &Config, client_ip: IpAddr) -> bool {
+    config.protected_mode && config.requirepass.is_empty() && !is_loopback(client_ip)
 }
 
 /// The effective addresses of the peer port: `peer-bind`, or else `bind`. The peer port gives read and write
@@ -169,7 +169,10 @@ mod tests {
         let mut config = Config { peer_bind: Some(REMOTE_IP.into()), tls_cluster: true, ..Config::default() };
         (config.tls_cert_file, config.tls_key_file) = ("crt".into(), "key".into());
         config.tls_ca_cert_file = "all".into();
-        assert!(check(&config).is_err(), "a CA that also issues client certificates cannot authenticate nodes");
+        assert!(
+            check(&config).is_err(),
+            "a CA that also issues client certificates cannot authenticate nodes"
+        );
         config.tls_cluster_ca_cert_file = "all".into();
         assert!(check(&config).is_err(), "the node CA is the same as the client CA");
         config.tls_cluster_ca_cert_file = "nodes".into();

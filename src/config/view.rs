@@ -91,7 +91,7 @@ impl Config {
             Parameter::Fixed(name, value) => return Err(ConfigError::Fixed { name, value }),
             Parameter::Setting(setting) => setting,
         };
-        let value = if name.eq_ignore_ascii_case("loglevel") { redis_log_level(value) } else { value };
+        let value = if name.eq_ignore_ascii_case("loglevel") { from_redis_log_level(value) } else { value };
         apply(self, setting, value, SettingSource::Command(name.to_ascii_lowercase()))?;
         self.changed.insert(setting.name);
         Ok(())
@@ -99,7 +99,7 @@ impl Config {
 
     /// CONFIG SET of several parameters, applied atomically. Returns the new configuration for the caller to
     /// publish. As in Redis, all names are validated before any value.
-    pub fn with(&self, pairs: &[(&str, &str)]) -> Result<Config, ConfigError> {
+    pub fn with_parameters(&self, pairs: &[(&str, &str)]) -> Result<Config, ConfigError> {
         let mut names = BTreeSet::new();
         for (name, _) in pairs {
             self.parameter(name)?;
@@ -137,7 +137,7 @@ impl Config {
         let mut all: Vec<(&'static str, String)> =
             settings.map(|setting| (setting.name, (setting.read)(self))).collect();
         all.extend(self.fixed());
-        all.push(("loglevel", redis_log_level_of(self.log_level).to_string()));
+        all.push(("loglevel", to_redis_log_level(self.log_level).to_string()));
         all
     }
 
@@ -165,7 +165,7 @@ enum Parameter {
 }
 
 /// Maps Redis's `loglevel` names to Gyre's, and passes other values through.
-fn redis_log_level(value: &str) -> &str {
+fn from_redis_log_level(value: &str) -> &str {
     match value.to_ascii_lowercase().as_str() {
         "notice" => "info",
         "verbose" => "debug",
@@ -175,7 +175,7 @@ fn redis_log_level(value: &str) -> &str {
     }
 }
 
-fn redis_log_level_of(level: LogLevel) -> &'static str {
+fn to_redis_log_level(level: LogLevel) -> &'static str {
     match level {
         LogLevel::Error | LogLevel::Warn => "warning",
         LogLevel::Info => "notice",
@@ -275,8 +275,8 @@ mod tests {
     #[test]
     fn config_set_of_several_parameters_is_atomic() {
         let config = Config::default();
-        let changed = config.with(&[("maxclients", "5"), ("timeout", "9")]).unwrap();
+        let changed = config.with_parameters(&[("maxclients", "5"), ("timeout", "9")]).unwrap();
         assert_eq!((changed.maxclients, changed.timeout_seconds), (5, 9));
-        assert!(config.with(&[("maxclients", "5"), ("timeout", "soon")]).is_err());
+        assert!(config.with_parameters(&[("maxclients", "5"), ("timeout", "soon")]).is_err());
     }
 }

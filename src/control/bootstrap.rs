@@ -28,7 +28,7 @@ pub(super) fn options(node: &Node) -> Result<BootstrapOptions, StorageError> {
         seeds: config.seeds.clone(),
         settle_ms: config.bootstrap_settle_ms,
         random: rand::random(),
-        has_data: identity::has_data(&node.store)?,
+        has_data: identity::has_data_from_previous_cluster(&node.store)?,
     })
 }
 

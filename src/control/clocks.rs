@@ -7,9 +7,9 @@ use gyre_cluster::time::Now;
 
 /// Logs the result of comparing this node's wall clock with those of its peers. The log field `votes` is the
 /// number of clocks compared, including this node's.
-pub(super) fn log_judgement(judgement: ClockVerdict) {
-    let ClockVerdict { votes, state, .. } = judgement;
-    match explain(judgement) {
+pub(super) fn log_verdict(verdict: ClockVerdict) {
+    let ClockVerdict { votes, state, .. } = verdict;
+    match explain(verdict) {
         Some(problem) => tracing::warn!(votes, "{problem}"),
         None => {
             tracing::info!(votes, state = state.name(), "compared this node's clock with those of its peers");
@@ -50,9 +50,9 @@ pub fn warnings(status: &ControlStatus, clock: &HybridClock, now: Now) -> Vec<St
 }
 
 /// Describes the problem with this node's clock, if there is one.
-fn explain(judgement: ClockVerdict) -> Option<String> {
-    let offset = format_offset(judgement.correction_us.saturating_neg());
-    match judgement.state {
+fn explain(verdict: ClockVerdict) -> Option<String> {
+    let offset = format_offset(verdict.correction_us.saturating_neg());
+    match verdict.state {
         ClockState::Outvoted => Some(format!(
             "this node's wall clock is {offset} those of most members: it uses their time for timestamps and expiry until the clock \
              is corrected"
@@ -81,12 +81,12 @@ mod tests {
 
     #[test]
     fn an_untrusted_clock_is_explained() {
-        let judgement =
+        let verdict =
             |state| ClockVerdict { state, correction_us: -3_600_000_000, ..ClockVerdict::default() };
-        let text = explain(judgement(ClockState::Outvoted)).unwrap();
+        let text = explain(verdict(ClockState::Outvoted)).unwrap();
         assert!(text.contains("3600000 ms ahead of those of most members"), "{text}");
-        assert!(explain(judgement(ClockState::Unconfirmed)).unwrap().contains("too few"));
-        assert_eq!(explain(judgement(ClockState::Agreed)), None);
+        assert!(explain(verdict(ClockState::Unconfirmed)).unwrap().contains("too few"));
+        assert_eq!(explain(verdict(ClockState::Agreed)), None);
     }
 
     #[test]

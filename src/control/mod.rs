@@ -90,8 +90,8 @@ pub fn start(worker: &Rc<Worker>) {
         },
     };
     let core =
-        Control::new(options(node, bootstrap_options), store, clock, &node_snapshot(worker), &mut effects);
-    let plane = Rc::new(ControlShell {
+        Control::new(options(node, bootstrap_options), store, clock, &control_context(worker), &mut effects);
+    let shell = Rc::new(ControlShell {
         worker: Rc::clone(worker),
         core: RefCell::new(core),
         dialed: RefCell::default(),
@@ -99,15 +99,15 @@ pub fn start(worker: &Rc<Worker>) {
         status_refreshed_at: Cell::default(),
         is_leaving: Cell::default(),
     });
-    worker.set_control_plane(Rc::clone(&plane) as Rc<dyn ControlPlane>);
-    effects.into_iter().for_each(|effect| plane.execute(effect));
+    worker.set_control_plane(Rc::clone(&shell) as Rc<dyn ControlPlane>);
+    effects.into_iter().for_each(|effect| shell.execute(effect));
     if let Some(topology) = (*topology).clone() {
         bootstrap::join(node, topology, None);
     }
     for seed in 0..node.config.load().seeds.len() {
         spawn_local(maintain_link(Rc::clone(worker), DialTarget::Seed(seed)));
     }
-    spawn_local(plane.run_timer());
+    spawn_local(shell.run_timer());
 }
 
 impl ControlPlane for ControlShell {
@@ -165,7 +165,7 @@ fn options(node: &Node, bootstrap_options: Option<BootstrapOptions>) -> ControlO
 }
 
 /// The current time, settings and node state, which the core receives with each input.
-fn node_snapshot(worker: &Worker) -> ControlContext {
+fn control_context(worker: &Worker) -> ControlContext {
     let node = worker.node();
     ControlContext {
         now: worker.now(),
@@ -227,20 +227,20 @@ impl ControlShell {
 
     /// Passes `input` to the core, and executes the resulting effects.
     fn input(self: &Rc<Self>, input: ControlInput) {
-        let (node, snapshot) = (self.worker.node(), node_snapshot(&self.worker));
+        let (node, context) = (self.worker.node(), control_context(&self.worker));
         // Refresh the status immediately after a repair request, so that the client that made the request
         // sees that the repair has started.
         let is_repair_request = matches!(input, ControlInput::Repair | ControlInput::RepairEverywhere(_));
         let mut effects = Vec::new();
         let mut core = self.core.borrow_mut();
-        core.step(&snapshot, input, &mut effects);
+        core.step(&context, input, &mut effects);
         let has_events = effects.iter().any(|effect| matches!(effect, ControlEffect::Log(_)));
         if is_repair_request
             || has_events
             || self.status_refreshed_at.get().is_none_or(|at| at.elapsed() >= STATUS_REFRESH_INTERVAL)
         {
             self.status_refreshed_at.set(Some(Instant::now()));
-            let status = core.status(snapshot.now);
+            let status = core.status(context.now);
             set_over_limit(node, status.eviction.is_over_limit);
             node.control.store(Arc::new(status));
             node.store.set_hint_bytes_max(node.config.load().max_hint_bytes as u64);
@@ -276,20 +276,20 @@ impl ControlShell {
                 spawn_local(evict(Rc::clone(worker), victims));
             }),
             ControlEffect::PeerLiveness { peer, down } => set_peer_liveness(node, peer, down),
-            ControlEffect::PeerDiskSpace { peer, has_free_space: has_space } => {
-                match has_space {
+            ControlEffect::PeerDiskSpace { peer, has_free_space } => {
+                match has_free_space {
                     true => tracing::info!(peer = %peer, "the peer's disk has free space again"),
                     false => {
                         tracing::warn!(peer = %peer, "the peer's disk is full: writes skip it until it has free space");
                     }
                 }
                 node.on_every_worker(move |worker| {
-                    worker.step(|tick| tick.core.set_disk_full(peer, !has_space));
+                    worker.step(|tick| tick.core.set_disk_full(peer, !has_free_space));
                 });
             }
-            ControlEffect::HintTargets { holder: hint_holder, hint_targets } => {
+            ControlEffect::HintTargets { holder, hint_targets } => {
                 node.on_every_worker(move |worker| {
-                    worker.step(|tick| tick.core.set_hint_targets(hint_holder, hint_targets.clone()));
+                    worker.step(|tick| tick.core.set_hint_targets(holder, hint_targets.clone()));
                 });
             }
             ControlEffect::Dial { node, addr } => {
@@ -369,7 +369,7 @@ async fn defer_to_anti_entropy(store: &Arc<Store>, hint: &Hint) -> bool {
 
 /// Records whether the data has reached `max-data` and nothing more can be evicted, and logs any change.
 fn set_over_limit(node: &Node, is_over_limit: bool) {
-    match (node.is_over_limit.swap(is_over_limit, Ordering::Relaxed), is_over_limit) {
+    match (node.is_over_max_data.swap(is_over_limit, Ordering::Relaxed), is_over_limit) {
         (false, true) => tracing::warn!(
             "max-data is reached, and maxmemory-policy allows no further evictions: writes that add data are rejected"
         ),
@@ -468,13 +468,13 @@ async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
 async fn install_plan(node: Arc<Node>, plan: Plan) {
     let (epoch, owners) = (plan.epoch, plan.layout.owners.len());
     let step = plan.phase().map_or("done", TransitionPhase::name);
-    let is_new = blocking(move || {
+    let install = blocking(move || {
         node.install_topology(|current| {
             let current = current?;
             (plan > current.plan).then(|| Topology { plan, ..current.clone() })
         })
     });
-    match is_new.await {
+    match install.await {
         Ok(true) => tracing::info!(
             epoch,
             step,
@@ -488,13 +488,13 @@ async fn install_plan(node: Arc<Node>, plan: Plan) {
 
 /// Marks a member as expired in the topology: the cluster continues without its data.
 async fn expire_member(node: Arc<Node>, ExpiryVote { member, incarnation }: ExpiryVote) {
-    let is_new = blocking(move || {
+    let install = blocking(move || {
         node.install_topology(|current| {
             let mut topology = current?.clone();
             topology.expire_member(member, incarnation).then_some(topology)
         })
     });
-    match is_new.await {
+    match install.await {
         Ok(true) => tracing::warn!(
             %member,
             incarnation,
@@ -530,31 +530,31 @@ fn log_event(node: &Node, event: &ControlEvent) {
             "cannot salvage the corrupted files, so they remain in use. If the disk is full, free some space. Otherwise stop this node, \
              move its data directory away, and start it with the same `--node-id` to restore its data from the other replicas"
         ),
-        ControlEvent::Failed { description: context, error } => maintenance::log_error(error, context),
-        ControlEvent::MalformedMessage { peer, description: context } => {
-            tracing::warn!(%peer, "rejected a malformed {context} message");
+        ControlEvent::Failed { description, error } => maintenance::log_error(error, description),
+        ControlEvent::MalformedMessage { peer, description } => {
+            tracing::warn!(%peer, "rejected a malformed {description} message");
         }
-        ControlEvent::PaxosFailed(round) => {
+        ControlEvent::PaxosFailed(proposal) => {
             // The log field `empty` counts the owners that cannot vote, because they have restarted with an
             // empty disk.
             let empty =
-                round.rejected.values().filter(|reason| **reason == PaxosRejection::NotAVoter).count();
+                proposal.rejected.values().filter(|reason| **reason == PaxosRejection::NotAVoter).count();
             tracing::warn!(
-                silent = round.unresponsive.len(),
+                silent = proposal.unresponsive.len(),
                 empty,
                 "no majority of the owners is available to decide the next ring transition step: retrying. Start the unresponsive owners; \
                  if they are permanently lost or restarted with empty disks, see `gyre topology recover`"
             );
         }
-        ControlEvent::Clock(judgement) => clocks::log_judgement(*judgement),
+        ControlEvent::Clock(verdict) => clocks::log_verdict(*verdict),
         ControlEvent::PeerClock { skew, is_skewed: is_excessive } => {
             clocks::log_peer_skew(skew, *is_excessive);
         }
         ControlEvent::HintsClosed(target) => {
             tracing::warn!(%target, "a node has been down for longer than hint-window: no more hints are stored for it");
         }
-        ControlEvent::RepairSessionEnded { peer, stats: transferred, error } => {
-            let (pulled, pushed) = (transferred.rows_pulled, transferred.rows_pushed);
+        ControlEvent::RepairSessionEnded { peer, stats, error } => {
+            let (pulled, pushed) = (stats.rows_pulled, stats.rows_pushed);
             match error {
                 None if pulled + pushed > 0 => {
                     tracing::info!(%peer, pulled, pushed, "anti-entropy has repaired differences with a peer");

@@ -342,14 +342,17 @@ fn repair(matches: &ArgMatches) -> Result<(), CliError> {
 }
 
 fn topology_command() -> Command {
-    let set = transition_command("set", "Change the replication factor (rf=5), or a node's share of the data (vnodes) and its rack")
-        .arg(
-            Arg::new("parts")
-                .value_name("[NODE] NAME=VALUE")
-                .num_args(1..=3)
-                .required(true)
-                .help("rf=N, or a node's ID or address followed by vnodes=N, rack=NAME or both"),
-        );
+    let set = transition_command(
+        "set",
+        "Change the replication factor (rf=5), or a node's share of the data (vnodes) and its rack",
+    )
+    .arg(
+        Arg::new("parts")
+            .value_name("[NODE] NAME=VALUE")
+            .num_args(1..=3)
+            .required(true)
+            .help("rf=N, or a node's ID or address followed by vnodes=N, rack=NAME or both"),
+    );
     transition_command("topology", "Show or control ring transitions (rebalancing)")
         .args_conflicts_with_subcommands(true)
         .subcommand(transition_command("cancel", "Cancel pending ring transitions, so that no node joins or leaves"))

@@ -137,7 +137,7 @@ fn node(out: &mut MetricFamilies, gauges: &Gauges) {
     );
     let states = HealthState::ALL.map(|state| ([("state", state.name())], u64::from(state == current)));
     out.gauges("gyre_health", help, states.iter().map(|(labels, value)| (&labels[..], *value)));
-    let without_quorum = gauges.health.coverage.assigned - gauges.health.coverage.ok;
+    let without_quorum = gauges.health.coverage.assigned - gauges.health.coverage.majority;
     out.gauge(
         "gyre_slots_without_quorum",
         "Slots without a live majority of their replicas.",
@@ -185,12 +185,12 @@ fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
         gauges.connections_overflowed,
     );
     let ByKind { channels, patterns, shards } = gauges.subscriptions;
-    let names = [("channel", channels), ("pattern", patterns), ("shard", shards)];
-    let names = names.map(|(kind, names)| ([("kind", kind)], names as u64));
+    let counts = [("channel", channels), ("pattern", patterns), ("shard", shards)];
+    let counts = counts.map(|(kind, counts)| ([("kind", kind)], counts as u64));
     out.gauges(
         "gyre_pubsub_subscriptions",
         "Channels, patterns and shard channels that this node's clients subscribe to.",
-        names.iter().map(|(labels, names)| (&labels[..], *names)),
+        counts.iter().map(|(labels, counts)| (&labels[..], *counts)),
     );
     out.counter(
         "gyre_pubsub_dropped_messages_total",
@@ -212,24 +212,26 @@ fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
 
 /// Adds the metrics of each command that clients have sent at least once.
 fn commands(out: &mut MetricFamilies, commands: &[CommandStats]) {
-    let used: Vec<_> = commands
+    let used_commands: Vec<_> = commands
         .iter()
         .filter(|command| command.calls + command.rejected > 0)
         .map(|command| ([("command", command.name)], command))
         .collect();
-    let each = |value: fn(&CommandStats) -> u64| used.iter().map(move |(labels, c)| (&labels[..], value(c)));
-    out.counters("gyre_commands_total", "Commands executed.", each(|command| command.calls));
+    let series_of = |value: fn(&CommandStats) -> u64| {
+        used_commands.iter().map(move |(labels, command)| (&labels[..], value(command)))
+    };
+    out.counters("gyre_commands_total", "Commands executed.", series_of(|command| command.calls));
     out.counters(
         "gyre_commands_failed_total",
         "Commands that returned an error.",
-        each(|command| command.failed),
+        series_of(|command| command.failed),
     );
     out.counters(
         "gyre_commands_rejected_total",
         "Commands rejected before execution.",
-        each(|command| command.rejected),
+        series_of(|command| command.rejected),
     );
-    let latencies = used.iter().map(|(labels, command)| histogram(&labels[..], command));
+    let latencies = used_commands.iter().map(|(labels, command)| histogram(&labels[..], command));
     out.family(
         "gyre_command_duration_seconds",
         "Time from the arrival of a command to its reply.",
@@ -243,13 +245,13 @@ fn histogram(labels: &[(&str, &str)], command: &CommandStats) -> Metric {
     let mut proto = HistogramProto::default();
     proto.set_sample_count(command.latency.count());
     proto.set_sample_sum(float(command.micros) / 1e6);
-    let bounds = BOUND_EXPONENTS.map(|exponent| {
+    let buckets = BOUND_EXPONENTS.map(|exponent| {
         let mut bucket = Bucket::default();
         bucket.set_upper_bound(float(1 << exponent) / 1e6);
         bucket.set_cumulative_count(command.latency.at_most_power_of_two(exponent));
         bucket
     });
-    proto.set_bucket(bounds.collect());
+    proto.set_bucket(buckets.collect());
     let mut metric = with_labels(labels);
     metric.set_histogram(proto);
     metric
@@ -305,13 +307,13 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
         "Transactions that were interrupted during their commit, and whose outcome this node has decided.",
         recovered,
     );
-    let many_siblings = sum(|worker| worker.siblings_many);
+    let many_siblings = sum(|worker| worker.writes_with_many_siblings);
     out.counter(
         "gyre_sibling_warnings_total",
         "Writes with a causal context that left their key with 25 or more siblings.",
         many_siblings,
     );
-    let merged = sum(|worker| worker.siblings_merged);
+    let merged = sum(|worker| worker.writes_that_dropped_siblings);
     out.counter(
         "gyre_sibling_limit_exceeded_total",
         "Writes with a causal context that exceeded the sibling limit and kept only the newest sibling.",
@@ -344,7 +346,7 @@ fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
         "Read-modify-writes retried after a compare-and-set conflict between the primary and other replicas.",
         sum(|worker| worker.conflict_retries),
     );
-    let timeout_hints = sum(|worker| worker.hints_late);
+    let timeout_hints = sum(|worker| worker.hints_for_missing_acks);
     out.counter(
         "gyre_write_timeout_hints_total",
         "Hints stored for live replicas that did not acknowledge a write.",
@@ -369,14 +371,16 @@ fn hints(out: &mut MetricFamilies, gauges: &Gauges) {
     let targets: Vec<_> =
         gauges.hint_targets.iter().map(|target| (target.target.to_string(), target)).collect();
     let labeled: Vec<_> = targets.iter().map(|(node, target)| ([("peer", node.as_str())], *target)).collect();
-    let each = |value: fn(&HintTargetStatus) -> u64| labeled.iter().map(move |(l, t)| (&l[..], value(t)));
-    out.gauges("gyre_hint_keys", "Keys with hints for the peer.", each(|target| target.keys));
+    let series_of = |value: fn(&HintTargetStatus) -> u64| {
+        labeled.iter().map(move |(labels, target)| (&labels[..], value(target)))
+    };
+    out.gauges("gyre_hint_keys", "Keys with hints for the peer.", series_of(|target| target.keys));
     out.gauges(
         "gyre_hint_oldest_age_seconds",
         "Age of the oldest hint for the peer.",
-        each(|target| target.oldest_ms / 1_000),
+        series_of(|target| target.oldest_ms / 1_000),
     );
-    let rate = each(|target| target.rate);
+    let rate = series_of(|target| target.rate);
     out.gauges("gyre_hint_replay_keys_per_second", "Recent rate of hinted handoff to the peer.", rate);
 }
 
@@ -424,8 +428,13 @@ fn level_name(level: Consistency) -> &'static str {
 /// Adds the metrics that have one series for each peer.
 fn peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
     let labels: Vec<_> = peers.iter().map(|peer| ([("peer", peer.node.as_str())], peer)).collect();
-    let each = |value: fn(&PeerGauges) -> u64| labels.iter().map(move |(labels, p)| (&labels[..], value(p)));
-    out.gauges("gyre_peer_up", "1 when this node considers the peer up.", each(|peer| u64::from(peer.up)));
+    let series_of =
+        |value: fn(&PeerGauges) -> u64| labels.iter().map(move |(labels, peer)| (&labels[..], value(peer)));
+    out.gauges(
+        "gyre_peer_up",
+        "1 when this node considers the peer up.",
+        series_of(|peer| u64::from(peer.up)),
+    );
     let phi = labels.iter().filter_map(|(labels, peer)| Some((&labels[..], peer.phi?)));
     out.float_gauges(
         "gyre_peer_phi",
@@ -433,16 +442,16 @@ fn peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
         phi,
     );
     clock::add_peers(out, peers);
-    let suspicions = each(|peer| peer.suspicions);
+    let suspicions = series_of(|peer| peer.suspicions);
     out.counters(
         "gyre_peer_suspicions_total",
         "Times that the failure detector marked the peer as down.",
         suspicions,
     );
-    let queued = each(|peer| peer.queued_bytes);
+    let queued = series_of(|peer| peer.queued_bytes);
     out.gauges("gyre_peer_queued_bytes", "Bytes waiting to be sent to the peer.", queued);
-    out.counters("gyre_peer_sent_bytes_total", "Bytes sent to the peer.", each(|peer| peer.sent_bytes));
-    let dropped = each(|peer| peer.dropped);
+    out.counters("gyre_peer_sent_bytes_total", "Bytes sent to the peer.", series_of(|peer| peer.sent_bytes));
+    let dropped = series_of(|peer| peer.dropped);
     out.counters("gyre_peer_dropped_messages_total", "Messages dropped because the queue was full.", dropped);
 }
 

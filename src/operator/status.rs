@@ -153,7 +153,7 @@ impl NodeClient {
 
 /// Replaces a well-known error with a message that names its cause or remedy.
 fn explain(error: &str) -> String {
-    let hint = match error {
+    let explanation = match error {
         error if error.contains("NOAUTH") => "this node requires a password: use --password or REDISCLI_AUTH",
         error if error.contains("WRONGPASS") => "the password is wrong",
         error if error.contains("Resource temporarily unavailable") => "the node did not reply in time",
@@ -166,7 +166,7 @@ fn explain(error: &str) -> String {
         }
         error => return error.to_string(),
     };
-    hint.to_string()
+    explanation.to_string()
 }
 
 /// Prints the nodes of the cluster.

@@ -47,7 +47,7 @@ pub const MESSAGE_FRAME: u8 = 1;
 const CHUNKED_BYTES_AHEAD: usize = 512 << 10;
 /// Maximum number of times that [`Link::send`] refills the send buffer and writes it to the socket, before it
 /// lets other tasks run.
-const ROUNDS_MAX: usize = 8;
+const REFILLS_MAX: usize = 8;
 /// Limit on unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`). Like [`CHUNKED_BYTES_AHEAD`], it keeps a small
 /// message from waiting long behind the chunks of a large one.
 const UNSENT_BYTES_MAX: u32 = 512 << 10;
@@ -118,7 +118,7 @@ pub struct Link {
     stall_detector: Cell<StallDetector>,
     /// Whether the socket was full and has become writable since the last call of [`Link::should_ping`]. That
     /// counts as progress of the link.
-    has_drained: Cell<bool>,
+    has_become_writable: Cell<bool>,
     statistics: Arc<LinkStatistics>,
 }
 
@@ -133,7 +133,7 @@ struct Queue {
     /// Messages being sent in chunks.
     chunking: Vec<ChunkedMessage<Bytes>>,
     /// Large messages whose chunking has not started yet, each as its head and its tail.
-    large: VecDeque<(Vec<u8>, Bytes)>,
+    waiting_large: VecDeque<(Vec<u8>, Bytes)>,
     /// The bytes that the messages in `chunking` and `waiting_large` count toward the queue size.
     large_bytes: usize,
     /// The timestamp that is sent with each chunk: that of the most recently queued large message.
@@ -155,7 +155,7 @@ impl Link {
             queue: RefCell::new(queue),
             dirty: Cell::new(false),
             stall_detector: Cell::default(),
-            has_drained: Cell::new(false),
+            has_become_writable: Cell::new(false),
             statistics,
         })
     }
@@ -170,8 +170,8 @@ impl Link {
         queue.head.clear();
         message.encode_head(&mut queue.head);
         let total = queue.head.len() + message.tail().len();
-        let waiting = queue.bytes();
-        if waiting > 0 && waiting + total.min(COUNTED_BYTES_MAX) > QUEUE_BYTES_MAX
+        let queued_bytes = queue.bytes();
+        if queued_bytes > 0 && queued_bytes + total.min(COUNTED_BYTES_MAX) > QUEUE_BYTES_MAX
             || !queue.writer.is_within_limit(total)
         {
             self.statistics.count_dropped();
@@ -215,7 +215,7 @@ impl Link {
     /// Writes until the socket is full or [`REFILLS_MAX`] is reached. Returns `false` if data remains.
     fn send(&self) -> bool {
         let queue = &mut *self.queue.borrow_mut();
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..REFILLS_MAX {
             queue.fill();
             if queue.frames.is_empty() {
                 self.statistics.set_queued(0);
@@ -261,7 +261,7 @@ impl Link {
     /// Returns whether the remote end should be pinged, because the link has made no progress for a while.
     /// Call this periodically while a reply is outstanding.
     pub fn should_ping(&self, now: MonoMicros) -> bool {
-        if self.has_drained.take() {
+        if self.has_become_writable.take() {
             self.record_progress(now);
         }
         self.update_stall_detector(|detector| detector.should_ping(now))
@@ -272,7 +272,7 @@ impl Link {
     pub fn for_each_large_request(&self, visit: &mut impl FnMut(RequestId, MonoMicros)) {
         let (queue, progressed_at) = (self.queue.borrow(), self.stall_detector.get().last_progress_at());
         let chunking = queue.chunking.iter().map(|message| (message.head(), message.total_bytes()));
-        let waiting = queue.large.iter().map(|(head, tail)| (&head[..], head.len() + tail.len()));
+        let waiting = queue.waiting_large.iter().map(|(head, tail)| (&head[..], head.len() + tail.len()));
         for (head, total) in chunking.chain(waiting) {
             if let Some(request) = Message::large_request_id(head) {
                 visit(request, progressed_at + time_to_store(total));
@@ -283,7 +283,7 @@ impl Link {
     /// The time since which the link has made no progress in either direction although a reply was due.
     /// `None` if the link is not stalled.
     pub fn stalled_since(&self) -> Option<MonoMicros> {
-        if self.has_drained.get() { None } else { self.stall_detector.get().stalled_since() }
+        if self.has_become_writable.get() { None } else { self.stall_detector.get().stalled_since() }
     }
 
     fn update_stall_detector<R>(&self, change: impl FnOnce(&mut StallDetector) -> R) -> R {
@@ -313,8 +313,8 @@ impl Queue {
             }
             _ => buffers.share(message.tail()),
         };
-        self.large_bytes += counted(self.head.len() + tail.len());
-        self.large.push_back((std::mem::take(&mut self.head), tail));
+        self.large_bytes += counted_bytes(self.head.len() + tail.len());
+        self.waiting_large.push_back((std::mem::take(&mut self.head), tail));
     }
 
     /// Appends chunks to `frames`, taking them from the large messages in turn, until `frames` holds
@@ -329,7 +329,7 @@ impl Queue {
             chunking.retain_mut(|message| {
                 let is_last = writer.write_chunk(message, *clock, frames);
                 if is_last {
-                    *large_bytes -= counted(message.total_bytes());
+                    *large_bytes -= counted_bytes(message.total_bytes());
                 }
                 !is_last
             });
@@ -341,8 +341,9 @@ impl Queue {
     /// before it.
     fn start_chunking(&mut self) {
         let length = |(head, tail): &(Vec<u8>, Bytes)| head.len() + tail.len();
-        while let Some(index) = self.large.iter().position(|waiting| self.writer.can_begin(length(waiting)))
-            && let Some((head, tail)) = self.large.remove(index)
+        while let Some(index) =
+            self.waiting_large.iter().position(|waiting| self.writer.can_begin(length(waiting)))
+            && let Some((head, tail)) = self.waiting_large.remove(index)
         {
             self.chunking.push(self.writer.begin(MESSAGE_FRAME, head, tail));
         }
@@ -350,7 +351,7 @@ impl Queue {
 }
 
 /// The bytes that a message of `total` bytes counts toward the queue size.
-fn counted(total: usize) -> usize {
+fn counted_bytes(total: usize) -> usize {
     total.min(COUNTED_BYTES_MAX)
 }
 
@@ -361,7 +362,7 @@ async fn send_rest(link: Rc<Link>) {
             link.close();
             continue;
         }
-        link.has_drained.set(true);
+        link.has_become_writable.set(true);
         if link.send() {
             break;
         }

@@ -28,7 +28,7 @@ pub struct Outboxes {
     /// The links that have data to send at the next flush.
     dirty: Vec<Rc<Link>>,
     /// The most recently assigned [`LinkId`].
-    last_link: u64,
+    last_link_id: u64,
     /// The buffers that hold the large values being sent or stored in this event-loop iteration.
     pub shared_buffers: SharedBuffers,
 }
@@ -130,8 +130,8 @@ impl Outboxes {
     /// Assigns an ID to an inbound or outbound link, so that replies can be routed to it. IDs are never
     /// reused.
     pub fn assign_id(&mut self, link: Rc<Link>) -> LinkId {
-        self.last_link += 1;
-        let id = LinkId(self.last_link);
+        self.last_link_id += 1;
+        let id = LinkId(self.last_link_id);
         self.by_id.insert(id, link);
         id
     }
@@ -309,7 +309,7 @@ mod tests {
         assert!(outboxes.expects_replies_on(&inbound));
     }
 
-    fn set(value: &[u8]) -> Message<'_> {
+    fn write_message(value: &[u8]) -> Message<'_> {
         let version = Version { hlc: Hlc(1), node: 1 };
         let (key, body) = (KeyRef::new(0, b"k"), Body::Value(value));
         let row = Row { key, cell: Cell::Register, version, expiry: None, body };
@@ -326,10 +326,10 @@ mod tests {
         let (outbound, mut remote) = link_to(PEER).await;
         outboxes.connect(outbound);
         let value = vec![7; 100 << 20];
-        assert!(outboxes.send(PEER.node, &set(&value), hlc));
+        assert!(outboxes.send(PEER.node, &write_message(&value), hlc));
         outboxes.flush();
         assert!(outboxes.have_capacity(now, true), "one large message of any size does not fill the queue");
-        assert!(outboxes.send(PEER.node, &set(&value), hlc));
+        assert!(outboxes.send(PEER.node, &write_message(&value), hlc));
         assert!(!outboxes.have_capacity(now, true) && outboxes.have_capacity(now, false));
         assert!(outboxes.send(
             PEER.node,

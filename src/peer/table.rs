@@ -126,7 +126,7 @@ impl PeerTable {
 
     /// Records that a worker has connected to the process of `node` whose instance ID is `instance`. Returns
     /// whether this is the first link to the peer.
-    pub fn connected(&self, node: NodeId, instance: u128) -> bool {
+    pub fn record_connected(&self, node: NodeId, instance: u128) -> bool {
         let mut peers = self.peers.write();
         let peer = peers.entry(node).or_default();
         peer.links += 1;
@@ -137,7 +137,7 @@ impl PeerTable {
     }
 
     /// Records that a worker has lost its link to `node`. Returns whether that was the last link to the peer.
-    pub fn disconnected(&self, node: NodeId) -> bool {
+    pub fn record_disconnected(&self, node: NodeId) -> bool {
         let mut peers = self.peers.write();
         let Some(peer) = peers.get_mut(&node) else { return false };
         peer.links = peer.links.saturating_sub(1);
@@ -188,20 +188,20 @@ mod tests {
         let (local_id, peer) = (NodeId(1), NodeId(2));
         let table = PeerTable::new(local_id, 2);
         assert!(table.is_up(local_id) && !table.is_up(peer));
-        assert!(table.connected(peer, 7), "the first link");
+        assert!(table.record_connected(peer, 7), "the first link");
         assert!(!table.is_up(peer) && !table.are_links_uniform());
-        assert!(!table.connected(peer, 7) && table.are_links_uniform());
+        assert!(!table.record_connected(peer, 7) && table.are_links_uniform());
         assert!(table.is_up(peer) && table.all()[0].1);
         assert_eq!(table.links(), 2);
-        assert!(!table.disconnected(peer));
+        assert!(!table.record_disconnected(peer));
         assert!(!table.is_up(peer));
-        assert!(table.disconnected(peer), "the last link");
+        assert!(table.record_disconnected(peer), "the last link");
     }
 
     #[test]
     fn a_suspected_peer_is_down_even_if_it_is_connected() {
         let table = PeerTable::new(NodeId(1), 1);
-        table.connected(NodeId(2), 7);
+        table.record_connected(NodeId(2), 7);
         assert!(table.set_suspected(NodeId(2), true) && !table.set_suspected(NodeId(2), true));
         assert!(!table.is_up(NodeId(2)) && !table.all()[0].1);
         assert!(table.set_suspected(NodeId(2), false));
@@ -213,22 +213,22 @@ mod tests {
     fn a_second_process_with_the_same_id_is_detected_while_the_first_is_connected() {
         let (table, peer) = (PeerTable::new(NodeId(1), 1), NodeId(2));
         assert!(!table.has_other_instance(peer, 7));
-        table.connected(peer, 7);
+        table.record_connected(peer, 7);
         assert!(table.has_other_instance(peer, 8) && !table.has_other_instance(peer, 7));
-        table.disconnected(peer);
+        table.record_disconnected(peer);
         assert!(!table.has_other_instance(peer, 8));
     }
 
     #[test]
     fn only_a_reply_to_a_recent_ping_proves_that_a_process_is_alive() {
         let (table, peer, at) = (PeerTable::new(NodeId(1), 1), NodeId(2), MonoMicros);
-        table.connected(peer, 7);
+        table.record_connected(peer, 7);
         table.record_pong(peer, 7, at(5));
         table.record_pong(peer, 8, at(9));
         assert!(table.has_replied_since(peer, at(4)) && !table.has_replied_since(peer, at(5)));
-        table.disconnected(peer);
+        table.record_disconnected(peer);
         assert!(!table.has_replied_since(peer, at(4)));
-        table.connected(peer, 8);
+        table.record_connected(peer, 8);
         assert!(!table.has_replied_since(peer, at(4)), "the reply came from the previous process");
     }
 

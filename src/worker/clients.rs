@@ -114,12 +114,12 @@ pub trait Clients {
     fn invalidate_redirected(
         &self,
         worker: &Rc<Worker>,
-        reader: ClientId,
+        target: ClientId,
         invalidations: &[Invalidation],
     ) -> bool;
 
     /// Notifies `client` that the connection to which it redirects its invalidations has closed.
-    fn redirect_broken(&self, worker: &Rc<Worker>, reader: ClientId);
+    fn redirect_broken(&self, worker: &Rc<Worker>, client: ClientId);
 
     /// Delivers pending pub/sub messages to this worker's subscribers.
     fn deliver_published(self: Rc<Self>, worker: &Rc<Worker>);

@@ -65,12 +65,12 @@ impl LargeRow {
 
     /// Adds a hint for `target` to be stored with the row. The hint says that `target` has missed the write
     /// of `key` at `missed_version`. If that write is not this row, adds nothing and returns `false`.
-    pub fn hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) -> bool {
-        let is_own = (key.db, key.key, missed) == (self.db, &self.key[..], self.version);
-        if is_own {
+    pub fn try_add_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed_version: Version) -> bool {
+        let is_same_row = (key.db, key.key, missed_version) == (self.db, &self.key[..], self.version);
+        if is_same_row {
             self.hints.push(target);
         }
-        is_own
+        is_same_row
     }
 
     /// Commits the row.
@@ -128,15 +128,16 @@ pub async fn with_progress<T>(
 /// Stores `row` after the large rows queued before it, and reports the result to the coordinator.
 pub async fn store(worker: Rc<Worker>, row: LargeRow) {
     let store = Arc::clone(&worker.node().store);
-    let (ticket, hash, clock) = (row.ticket, KeyRef::new(row.db, &row.key).hash64(), row.version.hlc);
-    let (node, mut before) = (Arc::clone(worker.node()), 0);
-    let mut has_new_commits = || std::mem::replace(&mut before, node.store.commits()) != before;
+    let (ticket, hash, timestamp) = (row.ticket, KeyRef::new(row.db, &row.key).hash64(), row.version.hlc);
+    let (node, mut previous_commits) = (Arc::clone(worker.node()), 0);
+    let mut has_new_commits =
+        || std::mem::replace(&mut previous_commits, node.store.commits()) != previous_commits;
     has_new_commits();
     let guard =
         with_progress(&worker, ticket, &mut has_new_commits, worker.node().large_row_lock.lock()).await;
     if let Ticket::Op(request) = ticket {
-        let time = time_to_store(row.value.len());
-        worker.step(|guard| guard.core.extend_deadline(request, guard.now.mono + time));
+        let store_time = time_to_store(row.value.len());
+        worker.step(|guard| guard.core.extend_deadline(request, guard.now.mono + store_time));
     }
     let touched = node.wait_queues.touched(std::iter::once(hash));
     let result = with_progress(&worker, ticket, has_new_commits, blocking(move || row.commit(&store))).await;
@@ -147,7 +148,7 @@ pub async fn store(worker: Rc<Worker>, row: LargeRow) {
         maintenance::announce_state(worker.node());
     }
     worker.step(|guard| match result {
-        Ok(()) if guard.node.store.may_have_newer_rmw(hash, clock) => {
+        Ok(()) if guard.node.store.may_have_newer_rmw(hash, timestamp) => {
             guard.core.on_applied_superseded(guard.shell, guard.now, ticket);
         }
         result => {
@@ -160,7 +161,7 @@ pub async fn store(worker: Rc<Worker>, row: LargeRow) {
 /// Commits `batch`, which holds a large entry of the transaction log, and reports the result to the
 /// coordinator. The commit takes the same lock as the writes of large rows, so only one of them runs at a
 /// time.
-pub async fn log(worker: Rc<Worker>, ticket: Ticket, mut batch: Batch) {
+pub async fn commit_log_entry(worker: Rc<Worker>, ticket: Ticket, mut batch: Batch) {
     let store = Arc::clone(&worker.node().store);
     let guard = worker.node().large_row_lock.lock().await;
     let result = blocking(move || store.commit_with_backpressure(&mut batch)).await;

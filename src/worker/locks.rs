@@ -37,13 +37,13 @@ impl Default for NodeKeyLocks {
 impl NodeKeyLocks {
     /// Acquires the lock of `key_hash` if it is free. Otherwise queues `waiter` if the wait policy of
     /// `request` allows it to wait, or else rejects the request.
-    pub fn lock(&self, key_hash: u64, waiter: LockWaiter, claim: LockRequest) -> LockResult {
+    pub fn lock(&self, key_hash: u64, waiter: LockWaiter, request: LockRequest) -> LockResult {
         let Some(stripe) = self.stripe(key_hash) else { return LockResult::Acquired };
         let mut stripe = stripe.lock();
         if let Some((_, key)) = stripe.iter_mut().find(|(locked, _)| *locked == key_hash) {
-            return key.queue(claim, waiter);
+            return key.queue(request, waiter);
         }
-        stripe.push((key_hash, LockedKey::new(claim)));
+        stripe.push((key_hash, LockedKey::new(request)));
         LockResult::Acquired
     }
 
@@ -60,11 +60,11 @@ impl NodeKeyLocks {
     }
 
     fn stripe(&self, key_hash: u64) -> Option<&Mutex<Stripe>> {
-        self.stripes.get(index(key_hash))
+        self.stripes.get(stripe_index(key_hash))
     }
 }
 
-fn index(key_hash: u64) -> usize {
+fn stripe_index(key_hash: u64) -> usize {
     (key_hash >> 32) as usize % STRIPES
 }
 

@@ -82,7 +82,7 @@ pub struct Node {
     /// Number of connected clients, which is published by gossip.
     pub clients: AtomicUsize,
     /// Whether the ACL users have been loaded since startup.
-    pub has_users: AtomicBool,
+    pub are_users_loaded: AtomicBool,
     /// Whether the ACL denies anything to a client without credentials. True until the ACL users have been
     /// loaded.
     pub restricts_anonymous: AtomicBool,
@@ -109,7 +109,7 @@ pub struct Node {
     pub stopping: AtomicBool,
     /// Set while `max-data` is reached and no key can be evicted. This node then rejects client writes that
     /// add data, but still accepts rows from peers, including tombstones.
-    pub is_over_limit: AtomicBool,
+    pub is_over_max_data: AtomicBool,
     /// The fatal error that is stopping the process, if any. The operator must fix its cause.
     pub fatal_error: OnceLock<String>,
     /// Set if the process must exit and restart with an empty store ([`crate::control::rejoin`]).
@@ -179,7 +179,7 @@ impl Node {
             control: ArcSwap::default(),
             peers: PeerTable::new(id, mailboxes.len()),
             clients: AtomicUsize::new(0),
-            has_users: AtomicBool::new(false),
+            are_users_loaded: AtomicBool::new(false),
             restricts_anonymous: AtomicBool::new(true),
             trackers: Arc::default(),
             locks: NodeKeyLocks::default(),
@@ -193,7 +193,7 @@ impl Node {
             started,
             run_id: format!("{nonce:032x}{:08x}", std::process::id()),
             stopping: AtomicBool::new(false),
-            is_over_limit: AtomicBool::new(false),
+            is_over_max_data: AtomicBool::new(false),
             fatal_error: OnceLock::new(),
             rejoining: AtomicBool::new(false),
             announced_store_state: AnnouncedStoreState::default(),
@@ -305,11 +305,13 @@ impl Node {
     /// This node's own entry for the topology.
     pub fn member(&self) -> Member {
         let config = self.config.load();
-        let host = |announced: &Option<String>, bound| announced.clone().unwrap_or_else(|| host_of(bound));
+        let host = |announced: &Option<String>, bound| {
+            announced.clone().unwrap_or_else(|| default_advertised_host(bound))
+        };
         // In protected mode without a password, the node rejects remote clients, so advertise an address that
         // local clients can use.
-        let is_local = config.protected_mode && config.requirepass.is_empty();
-        let client_bind = if is_local { config.bind.local_ip() } else { config.bind.remote_ip() };
+        let is_local_only = config.protected_mode && config.requirepass.is_empty();
+        let client_bind = if is_local_only { config.bind.local_ip() } else { config.bind.remote_ip() };
         let peer_bind = peer_bind(&config).map_or(client_bind, |addresses| addresses.remote_ip());
         Member {
             id: self.id,
@@ -332,7 +334,7 @@ impl Node {
     }
 
     /// A copy of [`Node::statistics`], one entry per worker.
-    pub fn coordinators(&self) -> Vec<Statistics> {
+    pub fn coordinator_statistics(&self) -> Vec<Statistics> {
         self.statistics.iter().map(|worker| worker.lock().clone()).collect()
     }
 
@@ -460,7 +462,7 @@ pub fn wall_us() -> u64 {
 
 /// The default advertised host: the bind address, or this machine's own address if the bind address is a
 /// wildcard.
-fn host_of(bind: IpAddr) -> String {
+fn default_advertised_host(bind: IpAddr) -> String {
     if !bind.is_unspecified() {
         return bind.to_string();
     }

@@ -28,7 +28,7 @@ use crate::worker::node::Node;
 
 /// A [`Tag`] identifies the recipient of an operation's outcome. If this bit is set, the recipient is an
 /// async task. Otherwise it is a command of a client session.
-const TASK: u64 = 1 << 63;
+const TASK_TAG_BIT: u64 = 1 << 63;
 
 /// The tag for the command with the number `sequence` on the client connection with the index `index`.
 pub fn tag_of(index: u32, sequence: u32) -> Tag {
@@ -37,7 +37,7 @@ pub fn tag_of(index: u32, sequence: u32) -> Tag {
 
 /// The inverse of [`tag_of`]: the connection index and sequence number. `None` if `tag` belongs to a task.
 pub fn session_of(tag: Tag) -> Option<(u32, u32)> {
-    if tag.0 & TASK != 0 {
+    if tag.0 & TASK_TAG_BIT != 0 {
         return None;
     }
     let index = u32::try_from(tag.0 >> 32).unwrap_or(u32::MAX);
@@ -79,7 +79,7 @@ pub enum LocalReadResult {
     Bytes(usize),
     /// The read is deferred, because it needs disk I/O, because the record is large, or because the send
     /// queue to the requesting peer is full.
-    OnDisk,
+    Deferred,
 }
 
 /// A read that was deferred to the threads that may block on disk I/O.
@@ -95,16 +95,16 @@ pub struct BatchEntry {
     /// The coordinator's handle for the write.
     pub ticket: Ticket,
     /// The key's hash and the row's timestamp, if the entry is a register row (a string or a tombstone).
-    pub string: Option<(u64, Hlc)>,
+    pub register_row: Option<(u64, Hlc)>,
 }
 
 impl BatchEntry {
     /// An entry that is not a row, and that no operation waits for.
-    const UNTRACKED: BatchEntry = BatchEntry { ticket: Ticket::Ignored, string: None };
+    const UNTRACKED: BatchEntry = BatchEntry { ticket: Ticket::Ignored, register_row: None };
 
     fn row(ticket: Ticket, row: &Row<'_>) -> BatchEntry {
-        let string = (row.cell == Cell::Register).then(|| (row.key.hash64(), row.version.hlc));
-        BatchEntry { ticket, string }
+        let register_row = (row.cell == Cell::Register).then(|| (row.key.hash64(), row.version.hlc));
+        BatchEntry { ticket, register_row }
     }
 }
 
@@ -121,9 +121,9 @@ pub struct WorkerShell {
     pub finished: Vec<((u32, u32), Outcome, Option<Receipt>)>,
     /// Operations of this worker that have been granted the key lock that they waited for, each with the hash
     /// of the key.
-    pub locked: Vec<(OpId, u64)>,
+    pub granted_locks: Vec<(OpId, u64)>,
     /// Number of read-modify-writes that this iteration has started locally or forwarded to their primaries.
-    rmws: usize,
+    rmws_started: usize,
     /// The result of the latest local read.
     pub last_read: LocalReadResult,
     /// Reads that could not be served from memory.
@@ -141,7 +141,7 @@ pub struct WorkerShell {
     /// The send queues to peers.
     pub outboxes: Outboxes,
     /// The channel to each async task that waits for an outcome. The task's tag contains its index here.
-    tasks: Slab<oneshot::Sender<(Outcome, Option<Receipt>)>>,
+    waiting_tasks: Slab<oneshot::Sender<(Outcome, Option<Receipt>)>>,
     sibling_log_limiter: LogLimiter,
 }
 
@@ -153,8 +153,8 @@ impl WorkerShell {
             batch: node.store.batch().with_actor(node.actor.current()),
             batch_entries: Vec::new(),
             finished: Vec::new(),
-            locked: Vec::new(),
-            rmws: 0,
+            granted_locks: Vec::new(),
+            rmws_started: 0,
             last_read: LocalReadResult::Nothing,
             disk_reads: Vec::new(),
             scans: Vec::new(),
@@ -163,7 +163,7 @@ impl WorkerShell {
             large_log_entries: Vec::new(),
             flush_versions: Vec::new(),
             outboxes: Outboxes::default(),
-            tasks: Slab::new(),
+            waiting_tasks: Slab::new(),
             sibling_log_limiter: LogLimiter::default(),
             node,
         }
@@ -173,24 +173,24 @@ impl WorkerShell {
     /// the operation's outcome will arrive.
     pub fn task_tag(&mut self) -> (Tag, oneshot::Receiver<(Outcome, Option<Receipt>)>) {
         let (sender, receiver) = oneshot::channel();
-        (Tag(TASK | self.tasks.insert(sender) as u64), receiver)
+        (Tag(TASK_TAG_BIT | self.waiting_tasks.insert(sender) as u64), receiver)
     }
 
     /// Whether this iteration has started so many read-modify-writes that it should end now, so that their
     /// messages are sent to the peers.
-    pub fn is_full(&self) -> bool {
-        self.rmws >= RMWS_PER_TICK_MAX && self.outboxes.is_any_connected()
+    pub fn should_end_tick_early(&self) -> bool {
+        self.rmws_started >= RMWS_PER_TICK_MAX && self.outboxes.is_any_connected()
     }
 
     /// Flushes the peer send queues, and resets the state for the next iteration.
     pub fn flush(&mut self) {
         self.outboxes.flush();
-        self.rmws = 0;
+        self.rmws_started = 0;
     }
 
     /// Whether no work remains before the iteration may end.
     pub fn is_idle(&self) -> bool {
-        self.finished.is_empty() && self.locked.is_empty() && self.batch_entries.is_empty()
+        self.finished.is_empty() && self.granted_locks.is_empty() && self.batch_entries.is_empty()
     }
 }
 
@@ -226,7 +226,7 @@ pub fn wants_versions(ticket: Ticket) -> bool {
 
 impl coordinator::Shell for WorkerShell {
     fn send(&mut self, to: NodeId, message: &Message<'_>) -> bool {
-        self.rmws += usize::from(matches!(message, Message::Rmw { .. }));
+        self.rmws_started += usize::from(matches!(message, Message::Rmw { .. }));
         self.outboxes.send(to, message, self.node.clock.now())
     }
 
@@ -272,7 +272,7 @@ impl coordinator::Shell for WorkerShell {
     }
 
     fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
-        if self.large_rows.last_mut().is_some_and(|row| row.hint(target, key, missed)) {
+        if self.large_rows.last_mut().is_some_and(|row| row.try_add_hint(target, key, missed)) {
             return;
         }
         self.node.store.hint(&mut self.batch, target.0, key, missed);
@@ -321,7 +321,7 @@ impl coordinator::Shell for WorkerShell {
             // This includes store errors: the read is repeated on a disk thread, which reports the error if
             // it occurs again.
             _ => {
-                self.last_read = LocalReadResult::OnDisk;
+                self.last_read = LocalReadResult::Deferred;
                 self.disk_reads.push(DiskRead { ticket, key: KeyBuf::of(key) });
                 None
             }
@@ -340,15 +340,15 @@ impl coordinator::Shell for WorkerShell {
         self.flush_versions.push((ticket, databases, version));
     }
 
-    fn lock(&mut self, key_hash: u64, op: OpId, claim: LockRequest) -> LockResult {
-        self.node.locks.lock(key_hash, LockWaiter { worker: self.worker, op }, claim)
+    fn lock(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult {
+        self.node.locks.lock(key_hash, LockWaiter { worker: self.worker, op }, lock_request)
     }
 
-    fn lock_deferred(&mut self, key_hash: u64, op: OpId, claim: LockRequest) -> LockResult {
-        self.rmws += 1;
-        match self.lock(key_hash, op, claim) {
+    fn lock_deferred(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult {
+        self.rmws_started += 1;
+        match self.lock(key_hash, op, lock_request) {
             LockResult::Acquired => {
-                self.locked.push((op, key_hash));
+                self.granted_locks.push((op, key_hash));
                 LockResult::Queued
             }
             other => other,
@@ -357,7 +357,7 @@ impl coordinator::Shell for WorkerShell {
 
     fn unlock(&mut self, key_hash: u64) {
         match self.node.locks.unlock(key_hash) {
-            Some(next) if next.worker == self.worker => self.locked.push((next.op, key_hash)),
+            Some(next) if next.worker == self.worker => self.granted_locks.push((next.op, key_hash)),
             Some(next) => self.node.on_worker(next.worker, move |worker| {
                 worker.step(|tick| tick.core.on_locked(tick.shell, tick.now, next.op, key_hash));
             }),
@@ -371,22 +371,24 @@ impl coordinator::Shell for WorkerShell {
         }
         // A task gets its outcome immediately, so that a read served from memory does not wait for the
         // iteration to end. If the task is gone, the outcome is dropped.
-        if let Some(task) = self.tasks.try_remove(usize::try_from(tag.0 & !TASK).unwrap_or(usize::MAX)) {
+        if let Some(task) =
+            self.waiting_tasks.try_remove(usize::try_from(tag.0 & !TASK_TAG_BIT).unwrap_or(usize::MAX))
+        {
             drop(task.send((outcome, receipt)));
         }
     }
 
-    fn report_siblings(&mut self, key: KeyRef<'_>, overflow: SiblingAlert) {
+    fn report_siblings(&mut self, key: KeyRef<'_>, alert: SiblingAlert) {
         if !self.sibling_log_limiter.allow() {
             return;
         }
         // Truncate the key: it is user data, and may be long.
         let name = String::from_utf8_lossy(key.key.get(..LOGGED_KEY_BYTES_MAX).unwrap_or(key.key));
-        match overflow {
+        match alert {
             SiblingAlert::Many { siblings } => {
                 tracing::warn!(key = %name, db = key.db, siblings, "a key has many siblings: its clients are not merging them");
             }
-            SiblingAlert::Merged { dropped } => {
+            SiblingAlert::OnlyNewestKept { dropped } => {
                 tracing::error!(key = %name, db = key.db, dropped, "too many siblings: only the newest was kept");
             }
         }

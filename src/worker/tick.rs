@@ -42,7 +42,7 @@ impl Worker {
     /// Ends the current iteration early if it has started many read-modify-writes, so that peers can work on
     /// them while this worker reads the remaining input.
     pub fn end_tick_if_full(self: &Rc<Self>) {
-        if self.state.borrow().shell.is_full() {
+        if self.state.borrow().shell.should_end_tick_early() {
             self.end_tick();
         }
     }
@@ -143,7 +143,7 @@ impl Worker {
             tokio::task::spawn_local(large::store(Rc::clone(self), row));
         }
         for (ticket, batch) in large_log_entries {
-            tokio::task::spawn_local(large::log(Rc::clone(self), ticket, batch));
+            tokio::task::spawn_local(large::commit_log_entry(Rc::clone(self), ticket, batch));
         }
         for (ticket, databases, version) in flush_versions {
             tokio::task::spawn_local(set_flush_version(Rc::clone(self), ticket, databases, version));
@@ -163,7 +163,7 @@ impl Worker {
 /// Resumes the operations that were granted a lock. Each operation reads its key next, so the row cache
 /// entries of several keys are prefetched together, which lets their CPU cache misses overlap.
 fn grant_locks(tick: &mut Tick<'_>) {
-    for group in std::mem::take(&mut tick.shell.locked).chunks(PREFETCH_KEYS_MAX) {
+    for group in std::mem::take(&mut tick.shell.granted_locks).chunks(PREFETCH_KEYS_MAX) {
         tick.node.store.prefetch(group.iter().map(|(_, key_hash)| *key_hash));
         for &(op, key_hash) in group {
             tick.core.on_locked(tick.shell, tick.now, op, key_hash);
@@ -181,9 +181,9 @@ fn commit(tick: &mut Tick<'_>) {
     tick.node.wait_queues.committed(&tick.node.store, tick.now.wall, touched);
     maintenance::announce_state(tick.node);
     let mut entries = std::mem::take(&mut tick.shell.batch_entries);
-    let is_behind = |(hash, clock)| result.is_ok() && tick.node.store.may_have_newer_rmw(hash, clock);
-    for BatchEntry { ticket, string } in entries.drain(..) {
-        if ticket != Ticket::Ignored && string.is_some_and(is_behind) {
+    let may_be_superseded = |(hash, hlc)| result.is_ok() && tick.node.store.may_have_newer_rmw(hash, hlc);
+    for BatchEntry { ticket, register_row: string } in entries.drain(..) {
+        if ticket != Ticket::Ignored && string.is_some_and(may_be_superseded) {
             tick.core.on_applied_superseded(tick.shell, tick.now, ticket);
         } else {
             tick.core.on_applied(tick.shell, tick.now, ticket, result.as_ref().copied().map_err(reason));

@@ -149,8 +149,8 @@ impl WaitQueues {
                 queue.wake(store, now);
             }
         }
-        let is_late = |queue: &WaitQueue| queue.waiters.keys().any(|(_, number)| *number >= next);
-        keys.values_mut().filter(|queue| is_late(queue)).for_each(|queue| queue.wake(store, now));
+        let has_new_waiter = |queue: &WaitQueue| queue.waiters.keys().any(|(_, number)| *number >= next);
+        keys.values_mut().filter(|queue| has_new_waiter(queue)).for_each(|queue| queue.wake(store, now));
     }
 }
 
@@ -217,11 +217,11 @@ mod tests {
     const NOW: UnixMillis = UnixMillis(1_000);
     const LIST: WaitCondition = WaitCondition { kind: ElementKind::List, last_seen_entry: None };
 
-    fn push(queues: &WaitQueues, store: &Store, clock: u64, key: &[u8], kind: ElementKind) {
+    fn push(queues: &WaitQueues, store: &Store, hlc: u64, key: &[u8], kind: ElementKind) {
         let mut patch = Patch::default();
-        patch.put(ElementId { kind, raw: clock.into() }, b"", b"x");
+        patch.put(ElementId { kind, raw: hlc.into() }, b"", b"x");
         let (key, patch) = (KeyRef::new(0, key), patch.into_bytes());
-        let version = Version { hlc: Hlc(clock), node: 1 };
+        let version = Version { hlc: Hlc(hlc), node: 1 };
         let mut batch = store.batch();
         batch.push(&Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) });
         let touched = queues.touched(batch.hashes());
@@ -273,7 +273,7 @@ mod tests {
         let queues = WaitQueues::default();
         let store = Store::open_memory(
             &MemoryDisk::new(),
-            &StoreOptions { row_cache_bytes: 0, large_elements: 0, ..StoreOptions::new("") },
+            &StoreOptions { row_cache_bytes: 0, large_collection_threshold: 0, ..StoreOptions::new("") },
         )
         .unwrap();
         push(&queues, &store, 1, b"k", ElementKind::Set);

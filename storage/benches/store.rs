@@ -12,7 +12,7 @@ use gyre_storage::{
 };
 
 const KEYS: u64 = 1_000_000;
-const BATCH: u64 = 16;
+const ROWS_PER_BATCH: u64 = 16;
 
 struct Random(u64);
 
@@ -60,13 +60,13 @@ fn main() {
     }
     if arguments.get(2).is_some_and(|mode| mode == "commit") {
         measure("commit, 16 rows of 64 B", || {
-            on_threads(threads, |thread| commits(&store, thread, duration, BATCH))
+            on_threads(threads, |thread| commits(&store, thread, duration, ROWS_PER_BATCH))
         });
         return;
     }
     measure("batch push only", || push_only(duration / 4));
     measure("commit, 16 rows of 64 B", || {
-        on_threads(threads, |thread| commits(&store, thread, duration, BATCH))
+        on_threads(threads, |thread| commits(&store, thread, duration, ROWS_PER_BATCH))
     });
     measure("commit, 1 row", || on_threads(threads, |thread| commits(&store, thread + 50, duration / 2, 1)));
     println!("{:?}", store.stats());
@@ -132,7 +132,7 @@ fn push_only(duration: Duration) -> u64 {
     let mut random = Random(7);
     let (started, mut rows) = (Instant::now(), 0);
     while started.elapsed() < duration {
-        for _ in 0..BATCH {
+        for _ in 0..ROWS_PER_BATCH {
             rows += 1;
             batch.push(&row(&random.key(), &[b'x'; 64], rows, 1));
         }

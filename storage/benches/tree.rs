@@ -18,7 +18,7 @@ use gyre_storage::{
 
 const KEYS: u64 = 1_000_000;
 const VALUE_BYTES: usize = 64;
-const BATCH: usize = 16;
+const ROWS_PER_BATCH: usize = 16;
 /// Each slot is divided into 16 *segments*. A commit marks the segments that it changes as *dirty*, and those
 /// must be hashed again.
 const SEGMENTS: u64 = SLOTS as u64 * 16;
@@ -77,7 +77,7 @@ fn put(store: &Store, keys: impl Iterator<Item = Vec<u8>>, hlc: u64) {
             expiry: None,
             body: Body::Value(&random.value()),
         });
-        if batch.len() == BATCH {
+        if batch.len() == ROWS_PER_BATCH {
             store.commit(&mut batch).expect("a commit");
         }
     }
@@ -165,7 +165,7 @@ fn commits_during_hashing(duration: Duration) {
             hlc += 1;
             let after = store.tree_stats();
             println!(
-                "round {round}, commits of {BATCH} rows, hashing {name:24} {:>8.1} k rows/s, {:>7} dirty marks, {:>9} keys hashed",
+                "round {round}, commits of {ROWS_PER_BATCH} rows, hashing {name:24} {:>8.1} k rows/s, {:>7} dirty marks, {:>9} keys hashed",
                 rows as f64 / duration.as_secs_f64() / 1e3,
                 after.marks_written - before.marks_written,
                 after.keys_hashed - before.keys_hashed
@@ -190,7 +190,7 @@ fn commits(store: &Store, duration: Duration, hlc: u64, segments_per_second: Opt
         let (mut random, mut rows, started) = (Random(hlc * 31), 0, Instant::now());
         let mut batch = store.batch();
         while started.elapsed() < duration {
-            for _ in 0..BATCH {
+            for _ in 0..ROWS_PER_BATCH {
                 rows += 1;
                 let key = spread_key(random.next() % KEYS);
                 let version = Version { hlc: Hlc((hlc << 32) + rows), node: 1 };

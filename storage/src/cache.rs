@@ -71,7 +71,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 64;
 const ENTRY_BUDGET_DIVISOR: usize = 8;
 /// The elements of collections have a separate budget. It is the cache's main budget multiplied by this
 /// factor.
-const ELEMENTS_FACTOR: usize = 1;
+const ELEMENTS_BUDGET_FACTOR: usize = 1;
 /// The size of the Bloom filter is the cache's budget divided by this number.
 const KEY_FILTER_DIVISOR: usize = 32;
 
@@ -155,7 +155,7 @@ impl RowCache {
             key_filter: KeyFilter::new(bytes_max / KEY_FILTER_DIVISOR),
             absent: AtomicU64::default(),
             elements_bytes: AtomicUsize::default(),
-            elements_bytes_max: bytes_max * ELEMENTS_FACTOR,
+            elements_bytes_max: bytes_max * ELEMENTS_BUDGET_FACTOR,
             loading: CurrentLoad::default(),
             is_loading: AtomicBool::default(),
         }
@@ -461,7 +461,7 @@ impl Stripe {
             // from the engine individually, by name. A command that needs all elements loads the collection
             // again despite the budget, and the collection then stays cached while it is in use.
             let kind = || entry.collection.as_ref().and_then(|collection| collection.elements().kind());
-            if (before..after).contains(&(self.bytes_max * STRIPES * ELEMENTS_FACTOR))
+            if (before..after).contains(&(self.bytes_max * STRIPES * ELEMENTS_BUDGET_FACTOR))
                 && matches!(kind(), Some(ElementKind::Hash | ElementKind::Set | ElementKind::SortedSet))
             {
                 self.remove(hash, row.key);

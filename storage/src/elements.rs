@@ -93,7 +93,7 @@ impl Eq for Elements {}
 const SCORE_INDEX_MEMBERS_MIN: usize = 1_024;
 
 /// Memory overhead of an element, in addition to its content.
-pub(crate) const ELEMENT_BYTES: usize = size_of::<Element>() + 24;
+pub(crate) const ELEMENT_OVERHEAD_BYTES: usize = size_of::<Element>() + 24;
 
 impl Elements {
     /// Merges the row with `version` at `id`, and returns whether anything changed. `content` is the
@@ -188,13 +188,13 @@ impl Elements {
 
     fn insert_tombstone(&mut self, id: ElementId, version: Version) {
         self.tombstones.put((id, version));
-        self.bytes += ELEMENT_BYTES / 2;
+        self.bytes += ELEMENT_OVERHEAD_BYTES / 2;
     }
 
     /// Removes the tombstone at `id`.
     fn remove_tombstone(&mut self, id: ElementId) {
         self.tombstones.remove(&id);
-        self.bytes -= ELEMENT_BYTES / 2;
+        self.bytes -= ELEMENT_OVERHEAD_BYTES / 2;
     }
 
     /// Inserts `element`, replacing any live element with the same ID.
@@ -227,7 +227,7 @@ impl Elements {
             *count -= 1;
         }
         self.hash_sum = self.hash_sum.wrapping_sub(hash_element(previous.id, previous.version));
-        self.bytes -= ELEMENT_BYTES + previous.content.len();
+        self.bytes -= ELEMENT_OVERHEAD_BYTES + previous.content.len();
         if previous.id.kind == ElementKind::SortedSet
             && let Some(by_score) = self.by_score.get_mut()
         {
@@ -241,7 +241,7 @@ impl Elements {
             *count += 1;
         }
         self.hash_sum = self.hash_sum.wrapping_add(hash_element(id, version));
-        self.bytes += ELEMENT_BYTES + content.len();
+        self.bytes += ELEMENT_OVERHEAD_BYTES + content.len();
     }
 
     /// Adds a row to the counts and the digest without storing it. This is used to
@@ -277,7 +277,7 @@ impl Elements {
         }
         newer.tombstones =
             self.tombstones.iter_from(0).filter(|(_, version)| *version > base).copied().collect();
-        newer.bytes += newer.tombstones.len() * (ELEMENT_BYTES / 2);
+        newer.bytes += newer.tombstones.len() * (ELEMENT_OVERHEAD_BYTES / 2);
         newer.watermarks =
             self.watermarks.iter_from(0).filter(|watermark| watermark.version > base).cloned().collect();
         newer.expiry_override = self.expiry_override.filter(|(version, _)| *version > base);

@@ -69,7 +69,7 @@ pub(crate) struct RowKey<'a> {
     pub(crate) version: Version,
     /// The number of leading bytes that all row keys of this key share: the prefix, the database, the key
     /// length and the key.
-    pub(crate) key_bytes: usize,
+    pub(crate) shared_bytes: usize,
 }
 
 /// A decoded row value.
@@ -212,7 +212,7 @@ fn parse_row_key(bytes: &[u8]) -> Option<RowKey<'_>> {
     let (&db, rest) = rest.split_first()?;
     let (key_len, rest) = take_varint(rest)?;
     let (key, rest) = rest.split_at_checked(key_len)?;
-    let key_bytes = bytes.len() - rest.len();
+    let shared_bytes = bytes.len() - rest.len();
     let (&kind, rest) = rest.split_first()?;
     let mut part = None;
     let (cell, rest) = match kind {
@@ -239,7 +239,7 @@ fn parse_row_key(bytes: &[u8]) -> Option<RowKey<'_>> {
     let (hlc, rest) = rest.split_first_chunk::<8>()?;
     let node: &[u8; 8] = rest.try_into().ok()?;
     let version = Version { hlc: Hlc(!u64::from_be_bytes(*hlc)), node: !u64::from_be_bytes(*node) };
-    Some(RowKey { prefix: u32::from_be_bytes(*prefix), db, key, cell, part, version, key_bytes })
+    Some(RowKey { prefix: u32::from_be_bytes(*prefix), db, key, cell, part, version, shared_bytes })
 }
 
 fn parse_row_value(bytes: &[u8]) -> Option<RowValue<'_>> {

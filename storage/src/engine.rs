@@ -87,7 +87,12 @@ pub(crate) trait Engine: Send + Sync {
 
     /// Walks the rows of one Redis key: the entries of [`Family::Rows`] whose engine keys begin with
     /// `key_prefix`.
-    fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<WalkResult, StorageError>;
+    fn walk_key(
+        &self,
+        key_prefix: &[u8],
+        tier: Tier,
+        visit: &mut Visit<'_>,
+    ) -> Result<WalkResult, StorageError>;
 
     /// Walks the entries of `family` in order, from `start` to `end` (exclusive; unbounded if `None`).
     fn walk_range(
@@ -163,37 +168,37 @@ const STEPS_BEFORE_SEEK: usize = 8;
 pub(crate) fn walk(
     cursor: &mut impl Cursor,
     start: &[u8],
-    within: impl Fn(&[u8]) -> bool,
+    is_in_range: impl Fn(&[u8]) -> bool,
     visit: &mut Visit<'_>,
 ) -> Result<(), StorageError> {
     cursor.seek(start);
-    let mut cell = Vec::new();
+    let mut seek_key = Vec::new();
     while let Some((key, value)) = cursor.entry() {
-        if !within(key) {
+        if !is_in_range(key) {
             break;
         }
         match visit(key, value)? {
             Advance::Stop => break,
             Advance::Next => cursor.advance(),
             Advance::NextCell => {
-                cell.clear();
-                let shared = key.len().saturating_sub(VERSION_BYTES);
-                cell.extend_from_slice(key.get(..shared).unwrap_or_default());
-                skip_cell(cursor, &mut cell);
+                seek_key.clear();
+                let cell_prefix_bytes = key.len().saturating_sub(VERSION_BYTES);
+                seek_key.extend_from_slice(key.get(..cell_prefix_bytes).unwrap_or_default());
+                skip_cell(cursor, &mut seek_key);
             }
             target @ (Advance::NextKey | Advance::Element(_) | Advance::Register) => {
-                cell.clear();
-                cell.extend_from_slice(key.get(..decode_row_key(key)?.key_bytes).unwrap_or_default());
+                seek_key.clear();
+                seek_key.extend_from_slice(key.get(..decode_row_key(key)?.shared_bytes).unwrap_or_default());
                 match target {
                     Advance::Element(id) => {
-                        cell.push(KIND_ELEMENT);
-                        id.put(&mut cell);
+                        seek_key.push(KIND_ELEMENT);
+                        id.put(&mut seek_key);
                     }
-                    Advance::Register => cell.push(KIND_REGISTER),
+                    Advance::Register => seek_key.push(KIND_REGISTER),
                     // `0xff` is greater than every cell kind, so the seek passes all rows of the key.
-                    _ => cell.push(0xff),
+                    _ => seek_key.push(0xff),
                 }
-                cursor.seek(&cell);
+                cursor.seek(&seek_key);
             }
         }
     }
@@ -202,16 +207,16 @@ pub(crate) fn walk(
 
 /// Skips the remaining versions of a cell: moves to the first entry whose key does not begin with
 /// `cell_prefix`.
-fn skip_cell(cursor: &mut impl Cursor, cell: &mut Vec<u8>) {
+fn skip_cell(cursor: &mut impl Cursor, cell_prefix: &mut Vec<u8>) {
     for _ in 0..STEPS_BEFORE_SEEK {
         cursor.advance();
-        if !cursor.entry().is_some_and(|(key, _)| key.starts_with(cell)) {
+        if !cursor.entry().is_some_and(|(key, _)| key.starts_with(cell_prefix)) {
             return;
         }
     }
     // Seek past the oldest possible version. Versions are stored inverted, so all bits of the oldest are set,
     // and one more byte gives a key that sorts after it.
-    cell.extend_from_slice(&[0xff; VERSION_BYTES]);
-    cell.push(0);
-    cursor.seek(cell);
+    cell_prefix.extend_from_slice(&[0xff; VERSION_BYTES]);
+    cell_prefix.push(0);
+    cursor.seek(cell_prefix);
 }

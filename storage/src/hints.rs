@@ -211,7 +211,7 @@ impl TargetIndex {
     /// Adds a hint. Returns the number of bytes added.
     fn add(&mut self, hash: u64, key_len: usize, missed: Hlc) -> u64 {
         self.oldest = if self.keys.is_empty() { missed } else { self.oldest.min(missed) };
-        let entry = self.keys.entry(hash).and_modify(|first| *first = missed.min(*first));
+        let entry = self.keys.entry(hash).and_modify(|oldest| *oldest = missed.min(*oldest));
         let Entry::Vacant(new) = entry else { return 0 };
         new.insert(missed);
         let bytes = hint_bytes(key_len);

@@ -121,8 +121,8 @@ pub(crate) struct RecountResult(Vec<(Slot, u8, SlotCount)>);
 impl RecountResult {
     /// Counts a key. Keys must be added in slot order.
     pub(crate) fn add(&mut self, slot: Slot, db: u8, effective_expiry: EffectiveExpiry) {
-        let mut of_slot = self.0.iter_mut().rev().take_while(|found| found.0 == slot);
-        if let Some((.., slot_count)) = of_slot.find(|found| found.1 == db) {
+        let mut counts_of_slot = self.0.iter_mut().rev().take_while(|found| found.0 == slot);
+        if let Some((.., slot_count)) = counts_of_slot.find(|found| found.1 == db) {
             return slot_count.add(effective_expiry);
         }
         let mut slot_count = SlotCount::default();
@@ -337,14 +337,14 @@ impl KeyCounts {
             counted_slots => u64::try_from(u128::from(count) * slots.len() as u128 / counted_slots as u128)
                 .unwrap_or(u64::MAX),
         };
-        let of_database = |slot_counts: &Vec<SlotCount>| {
+        let count_database = |slot_counts: &Vec<SlotCount>| {
             let mut sum = KeyCount::default();
             for slot_count in counted_slots.iter().filter_map(|slot| slot_counts.get(usize::from(*slot))) {
                 sum += slot_count.live_at(now);
             }
             KeyCount { keys: scaled(sum.keys), expiring: scaled(sum.expiring), ttl_ms: scaled(sum.ttl_ms) }
         };
-        counts.databases.iter().map(of_database).collect()
+        counts.databases.iter().map(count_database).collect()
     }
 
     /// The first contiguous range within `run` whose slots may have live keys of `db`, limited to

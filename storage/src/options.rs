@@ -44,12 +44,12 @@ pub struct StoreOptions {
     pub row_cache_bytes: usize,
     /// A collection is *large* if it has more elements than this, including tombstones. If a large collection
     /// is not cached, a read that must not wait reports that the record is not ready, instead of loading it.
-    pub large_elements: usize,
+    pub large_collection_threshold: usize,
     /// Approximate limit on the total size of hints. Beyond the limit, new hints are dropped, and their slots
     /// are marked for repair.
     pub hint_bytes_max: u64,
     /// Maximum number of open SST files. The store opens only a few other files.
-    pub open_tables_max: usize,
+    pub open_sst_files_max: usize,
     /// Threads for flushes and compactions.
     pub background_jobs: usize,
 }
@@ -64,9 +64,9 @@ impl StoreOptions {
             memtable: Memtable::default(),
             block_cache_bytes: 128 << 20,
             row_cache_bytes: 384 << 20,
-            large_elements: 4_096,
+            large_collection_threshold: 4_096,
             hint_bytes_max: 256 << 20,
-            open_tables_max: 4_096,
+            open_sst_files_max: 4_096,
             background_jobs: 2,
         }
     }

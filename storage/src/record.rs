@@ -308,10 +308,10 @@ impl Record {
         if flags & SIBLINGS != 0 {
             record.check_siblings()?;
         }
-        let Some(value_at) = record.value_at() else { return Err(MalformedRecord) };
+        let Some(value_offset) = record.value_offset() else { return Err(MalformedRecord) };
         let has_value = flags & (REGISTER | TOMBSTONE) == REGISTER;
         let actors_ascend = record.counters().is_sorted_by(|a, b| a.actor < b.actor);
-        let has_valid_length = bytes.len() == value_at || (has_value && bytes.len() > value_at);
+        let has_valid_length = bytes.len() == value_offset || (has_value && bytes.len() > value_offset);
         if !has_valid_flags || !has_valid_length || !actors_ascend || encoding.is_some() && !has_value {
             return Err(MalformedRecord);
         }
@@ -328,7 +328,7 @@ impl Record {
         let version = version_at(bytes, HEADER_BYTES)?;
         let expiry =
             if flags & EXPIRY != 0 { Some(UnixMillis(u64_at(bytes, HEADER_BYTES + 16)?)) } else { None };
-        let value = if flags & TOMBSTONE != 0 { None } else { bytes.get(self.value_at()?..) };
+        let value = if flags & TOMBSTONE != 0 { None } else { bytes.get(self.value_offset()?..) };
         let encoding = StringEncoding::from_code(flags >> ENCODING_SHIFT).flatten();
         Some(Register { version, expiry, value, encoding })
     }
@@ -459,13 +459,13 @@ impl Record {
     }
 
     /// The offset of the value; `None` if the record is shorter than its header claims.
-    fn value_at(&self) -> Option<usize> {
-        let at = self.siblings_at() + self.sibling_bytes()?;
+    fn value_offset(&self) -> Option<usize> {
+        let at = self.siblings_offset() + self.sibling_bytes()?;
         (at <= self.head().len()).then_some(at)
     }
 
     /// The offset of the sibling cells, if there are any.
-    fn siblings_at(&self) -> usize {
+    fn siblings_offset(&self) -> usize {
         HEADER_BYTES + self.register_bytes() + usize::from(self.counter_count()) * COUNTER_BYTES
     }
 }

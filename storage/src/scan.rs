@@ -99,7 +99,7 @@ impl Detail<'_> {
         match self {
             Detail::Values | Detail::Versions => usize::MAX,
             Detail::Digest(visibility) | Detail::Tombstone(visibility, _) | Detail::Expiry(visibility) => {
-                visibility.large_elements
+                visibility.large_collection_threshold
             }
         }
     }
@@ -123,13 +123,13 @@ impl Detail<'_> {
 pub(crate) fn page(
     engine: &dyn Engine,
     flush_versions: &FlushVersions,
-    range: ScanSpec<'_>,
+    spec: ScanSpec<'_>,
     keys_max: usize,
     bytes_max: usize,
 ) -> Result<ScanPage, StorageError> {
     let mut page = ScanPage::default();
     let mut bytes = 0;
-    page.next = for_each_key(engine, range, &|_, _| true, &mut |scanned_key| {
+    page.next = for_each_key(engine, spec, &|_, _| true, &mut |scanned_key| {
         if let Some((db, key, record)) = scanned_key.entry {
             let record = record.apply_flush_version(flush_versions.for_db(db));
             bytes += key.len() + record.bytes();
@@ -148,13 +148,13 @@ pub(crate) fn page(
 pub(crate) fn live_keys(
     engine: &dyn Engine,
     visibility: &Visibility,
-    range: ScanSpec<'_>,
+    spec: ScanSpec<'_>,
     limits: Limits,
     now: UnixMillis,
     page: &mut KeysPage,
 ) -> Result<Limits, StorageError> {
     let (mut scanned, mut bytes) = (0, 0);
-    page.next = for_each_key(engine, range, &|_, _| true, &mut |scanned_key| {
+    page.next = for_each_key(engine, spec, &|_, _| true, &mut |scanned_key| {
         scanned = scanned_key.keys_scanned;
         if let Some((db, name, record)) = scanned_key.entry {
             let (record, flush_version) =
@@ -198,18 +198,18 @@ pub(crate) struct ScannedKey<'a> {
 /// prefix.
 pub(crate) fn for_each_key(
     engine: &dyn Engine,
-    range: ScanSpec<'_>,
-    wanted: &dyn Fn(u8, &[u8]) -> bool,
+    spec: ScanSpec<'_>,
+    is_wanted: &dyn Fn(u8, &[u8]) -> bool,
     visit: &mut dyn FnMut(ScannedKey<'_>) -> bool,
 ) -> Result<Option<u64>, StorageError> {
-    let end = range.end.min(PREFIX_END);
-    let Ok(from) = u32::try_from(range.from) else { return Ok(None) };
-    if range.from >= end {
+    let end = spec.end.min(PREFIX_END);
+    let Ok(from) = u32::try_from(spec.from) else { return Ok(None) };
+    if spec.from >= end {
         return Ok(None);
     }
     let end_key = u32::try_from(end).ok().map(u32::to_be_bytes);
     let mut walker =
-        Walker { range, wanted, visit, current: None, keys_scanned: 0, should_stop: false, next: None };
+        Walker { spec, is_wanted, visit, current: None, keys_scanned: 0, should_stop: false, next: None };
     let mut start = Some(from.to_be_bytes().to_vec());
     while let Some(from) = start {
         let end = end_key.as_ref().map(|end| &end[..]);
@@ -221,8 +221,8 @@ pub(crate) fn for_each_key(
 }
 
 struct Walker<'a> {
-    range: ScanSpec<'a>,
-    wanted: &'a dyn Fn(u8, &[u8]) -> bool,
+    spec: ScanSpec<'a>,
+    is_wanted: &'a dyn Fn(u8, &[u8]) -> bool,
     visit: &'a mut dyn FnMut(ScannedKey<'_>) -> bool,
     current: Option<CurrentKey>,
     keys_scanned: usize,
@@ -238,7 +238,7 @@ struct CurrentKey {
     prefix: u32,
     db: u8,
     /// The offset of the key name in `key_prefix`.
-    key_at: usize,
+    name_offset: usize,
     assembler: Option<RecordAssembler>,
     is_large: bool,
 }
@@ -256,11 +256,11 @@ impl Walker<'_> {
             }
             self.enter_key(&decoded_key, row_key);
         }
-        let strings = if matches!(self.range.detail, Detail::Values) { Strings::All } else { Strings::None };
+        let strings = if matches!(self.spec.detail, Detail::Values) { Strings::All } else { Strings::None };
         match self.current.as_mut().and_then(|current| current.assembler.as_mut()) {
             Some(assembler) => {
                 let advance = assembler.add_row(&decoded_key, &decode_row_value(row_value)?, strings)?;
-                Ok(if assembler.elements() > self.range.detail.elements_max() {
+                Ok(if assembler.elements() > self.spec.detail.elements_max() {
                     Advance::Stop
                 } else {
                     advance
@@ -276,13 +276,13 @@ impl Walker<'_> {
     /// If the walk stopped at a large collection, reads it separately, and returns the row key at which to
     /// resume.
     fn read_large(&mut self, engine: &dyn Engine) -> Result<Option<Vec<u8>>, StorageError> {
-        let detail = self.range.detail;
+        let detail = self.spec.detail;
         let is_over_limit = |assembler: &RecordAssembler| assembler.elements() > detail.elements_max();
         let is_unread = |current: &&mut CurrentKey| {
             !current.is_large && current.assembler.as_ref().is_some_and(is_over_limit)
         };
         let Some(current) = self.current.as_mut().filter(is_unread) else { return Ok(None) };
-        let key = KeyRef::new(current.db, current.key_prefix.get(current.key_at..).unwrap_or_default());
+        let key = KeyRef::new(current.db, current.key_prefix.get(current.name_offset..).unwrap_or_default());
         (current.assembler, current.is_large) = (Some(detail.read_large(engine, key)?), true);
         // `0xff` is greater than every cell kind, so the walk resumes after all rows of this key.
         Ok(Some([&current.key_prefix[..], &[0xff]].concat()))
@@ -291,15 +291,15 @@ impl Walker<'_> {
     fn enter_key(&mut self, decoded_key: &RowKey<'_>, row_key: &[u8]) {
         let mut key_prefix = self.current.take().map(|current| current.key_prefix).unwrap_or_default();
         key_prefix.clear();
-        key_prefix.extend_from_slice(row_key.get(..decoded_key.key_bytes).unwrap_or_default());
-        let wanted = self.range.db.is_none_or(|db| db == decoded_key.db)
-            && (self.wanted)(decoded_key.db, decoded_key.key);
+        key_prefix.extend_from_slice(row_key.get(..decoded_key.shared_bytes).unwrap_or_default());
+        let is_wanted = self.spec.db.is_none_or(|db| db == decoded_key.db)
+            && (self.is_wanted)(decoded_key.db, decoded_key.key);
         self.current = Some(CurrentKey {
             key_prefix,
             prefix: decoded_key.prefix,
             db: decoded_key.db,
-            key_at: decoded_key.key_bytes - decoded_key.key.len(),
-            assembler: wanted.then(RecordAssembler::default),
+            name_offset: decoded_key.shared_bytes - decoded_key.key.len(),
+            assembler: is_wanted.then(RecordAssembler::default),
             is_large: false,
         });
     }
@@ -309,7 +309,7 @@ impl Walker<'_> {
         let Some(current) = self.current.as_mut() else { return Ok(()) };
         current.assembler.as_ref().map_or(Ok(()), RecordAssembler::check)?;
         self.keys_scanned += 1;
-        let key = current.key_prefix.get(current.key_at..).unwrap_or_default();
+        let key = current.key_prefix.get(current.name_offset..).unwrap_or_default();
         let sibling_cells = current.assembler.as_ref().map_or(0, RecordAssembler::sibling_cells);
         let elements = current.assembler.as_ref().map_or(0, RecordAssembler::elements);
         let omitted_bytes = current.assembler.as_ref().map_or(0, |found| found.omitted_bytes);

@@ -5,10 +5,10 @@ use crate::tree::PrefixRange;
 
 /// Number of position prefixes per slot. A *position prefix* is the top 32 bits of a key's ring position: 14
 /// bits of slot and 18 bits of hash.
-const SLOT_PREFIXES: u64 = 1 << 18;
+const PREFIXES_PER_SLOT: u64 = 1 << 18;
 const WORDS: usize = SLOTS as usize / 64;
 /// Length of an encoded set.
-const BYTES: usize = WORDS * size_of::<u64>();
+const ENCODED_BYTES: usize = WORDS * size_of::<u64>();
 
 /// A *run*: a contiguous, inclusive range of slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,17 +21,17 @@ pub struct SlotRun {
 impl SlotRun {
     /// The slots that `range` overlaps; `None` if it is empty or extends past the ring.
     pub fn overlapping(range: PrefixRange) -> Option<SlotRun> {
-        if range.from >= range.end || range.end > u64::from(SLOTS) * SLOT_PREFIXES {
+        if range.from >= range.end || range.end > u64::from(SLOTS) * PREFIXES_PER_SLOT {
             return None;
         }
-        let slot = |prefix: u64| Slot::try_from(prefix / SLOT_PREFIXES).ok();
+        let slot = |prefix: u64| Slot::try_from(prefix / PREFIXES_PER_SLOT).ok();
         Some(SlotRun { first: slot(range.from)?, last: slot(range.end - 1)? })
     }
 
     /// The position prefixes of the slots.
     pub fn prefixes(self) -> PrefixRange {
         let (first, last) = (u64::from(self.first), u64::from(self.last));
-        PrefixRange { from: first * SLOT_PREFIXES, end: (last + 1) * SLOT_PREFIXES }
+        PrefixRange { from: first * PREFIXES_PER_SLOT, end: (last + 1) * PREFIXES_PER_SLOT }
     }
 
     pub fn iter(self) -> impl Iterator<Item = Slot> {
@@ -56,8 +56,8 @@ impl Default for SlotSet {
 
 impl std::fmt::Debug for SlotSet {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let ranges = self.runs();
-        f.debug_list().entries(ranges.iter().map(|run| (run.first, run.last))).finish()
+        let runs = self.runs();
+        f.debug_list().entries(runs.iter().map(|run| (run.first, run.last))).finish()
     }
 }
 
@@ -85,7 +85,7 @@ impl SlotSet {
 
     /// Encodes the set as one bit per slot, lowest slot first.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(BYTES);
+        let mut bytes = Vec::with_capacity(ENCODED_BYTES);
         self.0.iter().for_each(|word| bytes.extend_from_slice(&word.to_le_bytes()));
         bytes
     }

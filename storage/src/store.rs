@@ -101,7 +101,7 @@ pub struct Store {
     commits: AtomicU64,
     rows_committed: AtomicU64,
     /// A collection with more elements than this is *large*: only some kinds of read wait for it to load.
-    large_elements: usize,
+    large_collection_threshold: usize,
     /// The hashes of keys known to be large, uncached collections, so that reads need not scan them again. If
     /// a collection did not fit in the cache, the value is the version of its register at that time.
     large_keys: Mutex<HashMap<u64, Option<Version>>>,
@@ -186,7 +186,7 @@ impl Store {
             pending_meta: Mutex::default(),
             commits: AtomicU64::default(),
             rows_committed: AtomicU64::default(),
-            large_elements: options.large_elements,
+            large_collection_threshold: options.large_collection_threshold,
             large_keys: Mutex::default(),
             load_lock: Mutex::default(),
             assembly_lock: Mutex::default(),
@@ -346,7 +346,7 @@ impl Store {
                         key,
                         tier,
                         strings,
-                        self.large_elements,
+                        self.large_collection_threshold,
                         &self.assembly_lock,
                     )
                 };

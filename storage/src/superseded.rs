@@ -44,7 +44,8 @@ impl SupersededFilter {
     /// Whether the row or part with this key and value may be dropped. An entry whose key cannot be decoded
     /// is kept.
     pub(crate) fn should_drop(&mut self, row_key: &[u8], value: &[u8]) -> bool {
-        let Ok(RowKey { db, cell, part, version, key_bytes, .. }) = decode_row_key(row_key) else {
+        let Ok(RowKey { db, cell, part, version, shared_bytes: key_bytes, .. }) = decode_row_key(row_key)
+        else {
             return false;
         };
         let flush_version = flush_version::for_db(&self.flush_versions, db);

@@ -12,7 +12,7 @@ use crate::version::Hlc;
 /// Log2 of the number of buckets into which keys are hashed. The buckets take 1 MiB in total. With this many,
 /// only about 2 in 100,000 writes seem outdated merely because another key in their bucket has a write that
 /// is a millisecond newer.
-const BUCKETS_BITS: u32 = 16;
+const BUCKET_INDEX_BITS: u32 = 16;
 
 /// Number of buckets for rare events: few enough to stay in the CPU cache.
 const RARE_BUCKETS: usize = 1 << u8::BITS;
@@ -65,7 +65,7 @@ impl TimestampBounds {
     pub(crate) fn new(initial: Hlc) -> TimestampBounds {
         TimestampBounds {
             initial,
-            buckets: std::iter::repeat_with(Bucket::default).take(1 << BUCKETS_BITS).collect(),
+            buckets: std::iter::repeat_with(Bucket::default).take(1 << BUCKET_INDEX_BITS).collect(),
             failovers: RareEvents::new(),
             unknown_outcomes: RareEvents::new(),
         }
@@ -128,6 +128,6 @@ impl TimestampBounds {
     }
 
     fn bucket(&self, hash: u64) -> Option<&Bucket> {
-        self.buckets.get(usize::try_from(hash >> (u64::BITS - BUCKETS_BITS)).ok()?)
+        self.buckets.get(usize::try_from(hash >> (u64::BITS - BUCKET_INDEX_BITS)).ok()?)
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct Visibility {
     pub(crate) gc_watermarks: Arc<Vec<GcWatermark>>,
     /// A collection with more elements than this is *large*: a scan that only counts or hashes keys does not
     /// hold all its elements in memory.
-    pub(crate) large_elements: usize,
+    pub(crate) large_collection_threshold: usize,
 }
 
 impl Visibility {

@@ -123,15 +123,15 @@ fn check_repaired(store: &Store, newest_round: impl Fn(u64) -> u64) {
 
 #[derive(Clone, Copy, PartialEq)]
 enum Level {
-    Level0,
-    LastLevel,
+    First,
+    Last,
 }
 
 fn populated_store(dir: &Path, level: Level) -> Store {
     let store = open(dir);
     put(&store, 0..KEYS, 1);
     store.refresh_tree(usize::MAX).unwrap();
-    if level == Level::LastLevel {
+    if level == Level::Last {
         store.compact().unwrap();
         return store;
     }
@@ -154,7 +154,7 @@ fn copy_dir(dir: &Path) -> TempDir {
 #[test]
 fn a_store_with_a_corrupt_first_block_opens_and_rebuilds_its_key_filter_after_salvage() {
     let dir = tempfile::tempdir().unwrap();
-    drop(populated_store(dir.path(), Level::LastLevel));
+    drop(populated_store(dir.path(), Level::Last));
     for file in tables(dir.path()).into_iter().filter(|file| has_rows(file)) {
         // Corrupt the file's first block.
         flip_bit(&file, 100);
@@ -171,7 +171,7 @@ fn a_store_with_a_corrupt_first_block_opens_and_rebuilds_its_key_filter_after_sa
 
 #[test]
 fn a_flipped_bit_makes_a_few_slots_unreadable_until_they_are_repaired() {
-    for level in [Level::Level0, Level::LastLevel] {
+    for level in [Level::First, Level::Last] {
         let dir = tempfile::tempdir().unwrap();
         let store = populated_store(dir.path(), level);
         let table = tables(dir.path()).remove(0);
@@ -223,7 +223,7 @@ fn a_flipped_bit_makes_a_few_slots_unreadable_until_they_are_repaired() {
 
 #[test]
 fn a_compaction_that_hits_corruption_does_not_stop_writes() {
-    for level in [Level::Level0, Level::LastLevel] {
+    for level in [Level::First, Level::Last] {
         let dir = tempfile::tempdir().unwrap();
         let store = populated_store(dir.path(), level);
         let table = tables(dir.path()).remove(0);
@@ -248,7 +248,7 @@ fn a_compaction_that_hits_corruption_does_not_stop_writes() {
 #[test]
 fn writes_during_salvage_are_preserved() {
     let dir = tempfile::tempdir().unwrap();
-    let store = populated_store(dir.path(), Level::LastLevel);
+    let store = populated_store(dir.path(), Level::Last);
     let table = tables(dir.path()).remove(0);
     flip_bit(&table, table.metadata().unwrap().len() / 2);
     let is_salvaged = AtomicBool::new(false);
@@ -279,7 +279,7 @@ fn writes_during_salvage_are_preserved() {
 fn salvage_without_replicas_keeps_older_rows_from_intact_files() {
     for has_replicas in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let store = populated_store(dir.path(), Level::LastLevel);
+        let store = populated_store(dir.path(), Level::Last);
         let last_level_table = tables(dir.path()).remove(0);
         put(&store, 0..KEYS / 2, 2);
         drop(store);
@@ -316,7 +316,7 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
     let dir = tempfile::tempdir().unwrap();
     let expiry = UnixMillis(1 << 40);
     {
-        let store = populated_store(dir.path(), Level::LastLevel);
+        let store = populated_store(dir.path(), Level::Last);
         for number in 0..2_000 {
             let (key, value) = (key(number), value(number, 2));
             commit(&store, &[Row { expiry: Some(expiry), ..set(&key, 2, &value) }]);
@@ -329,7 +329,7 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
     }
     drop(open(dir.path()));
     let newest_round = |number| if number < 2_000 { 2 } else { 1 };
-    let (mut salvaged, mut rejected) = (0, 0);
+    let (mut salvaged, mut reported) = (0, 0);
     for table in tables(dir.path()) {
         let copy = copy_dir(dir.path());
         let corrupted = copy.path().join(table.file_name().unwrap());
@@ -350,10 +350,10 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
         });
         if let Err(error) = result {
             assert!(error.to_string().contains(&path) && corrupted.exists(), "{error}");
-            rejected += 1;
+            reported += 1;
         }
     }
-    assert!(salvaged > 0 && rejected > 0, "{salvaged} {rejected}");
+    assert!(salvaged > 0 && reported > 0, "{salvaged} {reported}");
 }
 
 /// An SST file holds RocksDB's deletion markers for rows that are in older files. Corruption of that file
@@ -361,7 +361,7 @@ fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_nam
 #[test]
 fn losing_a_file_of_deletions_does_not_resurrect_rows() {
     let dir = tempfile::tempdir().unwrap();
-    let store = populated_store(dir.path(), Level::LastLevel);
+    let store = populated_store(dir.path(), Level::Last);
     let before = tables(dir.path());
     for number in (0..KEYS).step_by(3) {
         let name = key(number);
@@ -442,7 +442,7 @@ proptest! {
 #[test]
 fn a_wrong_manifest_record_length_is_corruption_but_a_torn_tail_is_not() {
     let dir = TempDir::new().unwrap();
-    drop(populated_store(dir.path(), Level::LastLevel));
+    drop(populated_store(dir.path(), Level::Last));
     let path = dir.path().join(std::fs::read_to_string(dir.path().join("CURRENT")).unwrap().trim());
     let (manifest, mut at) = (std::fs::read(&path).unwrap(), 0);
     while at < manifest.len() {

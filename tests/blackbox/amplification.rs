@@ -41,7 +41,7 @@ fn assert_fails(reply: &Reply, prefix: &str) {
 }
 
 #[track_caller]
-fn assert_bounded(node: &Node) {
+fn assert_memory_bounded(node: &Node) {
     assert!(node.memory_peak() < PEAK_BYTES_MAX, "{} MiB", node.memory_peak() >> 20);
 }
 
@@ -182,7 +182,7 @@ fn repeated_keys_and_elements_take_bounded_memory() {
         assert_eq!(client.run("BITCOUNT result"), integer_reply(bits));
     }
     assert_eq!(client.run("EXISTS sorted"), Reply::Integer(0));
-    assert_bounded(&cluster.nodes[0]);
+    assert_memory_bounded(&cluster.nodes[0]);
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn sparse_strings_are_not_expanded_without_bound() {
         assert_fails(&client.run(&line), "OOM");
     }
     assert_eq!(client.run("DBSIZE"), integer_reply(20));
-    assert_bounded(&cluster.nodes[0]);
+    assert_memory_bounded(&cluster.nodes[0]);
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn restore_rejects_payloads_that_expand_without_bound() {
     // written.
     let dump = gyre_rdb::dump(&Value::List(vec![Vec::new(); 3_000_000]));
     assert_fails(&cluster.client(0).call(&[b"RESTORE", b"s", b"0", &dump]), "OOM");
-    assert_bounded(&cluster.nodes[0]);
+    assert_memory_bounded(&cluster.nodes[0]);
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn a_transaction_over_the_budget_fails_as_a_whole() {
     // Overwritten values, and replies that a script has already received, do not count against the budget.
     let script = "for i = 1, 24 do redis.call('copy', 'big', 'copy', 'replace') end return 1";
     assert_eq!(eval(&mut client, script), Reply::Integer(1));
-    assert_bounded(&cluster.nodes[0]);
+    assert_memory_bounded(&cluster.nodes[0]);
 }
 
 #[test]
@@ -314,7 +314,7 @@ fn unread_replies_and_uploads_share_one_budget() {
     drop(slow_readers);
     eventually("the budget is free again", || Some(put()).filter(|status| status == "204").ok_or(()));
     assert_eq!(client.call(&[b"SET", b"k", &value]), Reply::ok());
-    assert_bounded(&cluster.nodes[0]);
+    assert_memory_bounded(&cluster.nodes[0]);
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn bitfield_on_too_many_chunks_is_rejected() {
     let cluster = Cluster::start(1);
     let subcommands: String = (0..100_000_u64).map(|chunk| format!(" SET u1 {} 1", chunk * 32_768)).collect();
     assert_fails(&cluster.client(0).run(&format!("BITFIELD b{subcommands}")), "OOM");
-    assert_bounded(&cluster.nodes[0]);
+    assert_memory_bounded(&cluster.nodes[0]);
 }
 
 #[test]
@@ -384,7 +384,7 @@ fn send_and_reset(node: &Node, requests: &[u8]) {
 }
 
 /// Starts a script that locks the key `hot` until the returned client is dropped.
-fn hold_key(node: &Node) -> Client {
+fn lock_hot_key(node: &Node) -> Client {
     let mut holder = node.client();
     let script = b"redis.call('incr', 'hot') while true do end";
     holder.send_raw(&encode(&[b"EVAL", script, b"1", b"hot"])).unwrap();
@@ -396,7 +396,7 @@ fn disconnected_clients_count_toward_maxclients_until_their_commands_end() {
     let cluster = Cluster::start(1);
     let (node, mut admin) = (&cluster.nodes[0], cluster.nodes[0].client());
     assert_eq!(admin.run("CONFIG SET maxclients 20"), Reply::ok());
-    let holder = hold_key(node);
+    let holder = lock_hot_key(node);
     let exec = [encode(&[b"MULTI"]), encode(&[b"INCR", b"hot"]), encode(&[b"EXEC"])].concat();
     (0..200).for_each(|_| send_and_reset(node, &exec));
     let rejected: usize = admin.info("stats", "rejected_connections").parse().unwrap();
@@ -411,7 +411,7 @@ fn disconnected_clients_count_toward_maxclients_until_their_commands_end() {
 fn scripts_that_wait_for_a_key_count_against_the_budget() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let _holder = hold_key(node);
+    let _holder = lock_hot_key(node);
     let mut arguments: Vec<&[u8]> = vec![b"EVAL", b"return redis.call('incr', 'hot')", b"1", b"hot"];
     arguments.resize(1_000_000, b"");
     let request = encode(&arguments);

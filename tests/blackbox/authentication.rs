@@ -48,7 +48,7 @@ fn a_client_that_connects_to_a_joining_node_is_not_logged_in() {
 }
 
 #[test]
-fn the_users_survive_the_loss_of_all_their_replicas() {
+fn acl_users_survive_the_loss_of_all_replicas_that_store_them() {
     let flags = ["--replication-factor", "1"];
     let mut cluster = Cluster::start_with(3, &flags);
     let mut admin = cluster.client(0);
@@ -125,7 +125,7 @@ fn without_any_secret_a_peer_of_another_unix_user_is_rejected() {
 }
 
 #[test]
-fn a_user_that_is_created_again_does_not_inherit_connections() {
+fn deleting_and_recreating_a_user_closes_its_old_connections() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >one ~* &* +@all");

@@ -260,7 +260,7 @@ fn a_url_is_rejected_as_a_backup_directory() {
 /// `GYRE BACKUP` without arguments creates a *checkpoint*, a snapshot of the store's files. With a file name
 /// and an offset, it reads from that checkpoint.
 #[test]
-fn a_checkpoint_is_private_to_its_connection_and_is_deleted_with_it() {
+fn a_checkpoint_is_private_to_its_connection_and_is_deleted_on_disconnect() {
     let mut cluster = Cluster::start(1);
     let checkpoints = cluster.nodes[0].store_dir().with_file_name("checkpoints");
     let (mut client, mut other) = (cluster.client(0), cluster.client(0));

@@ -34,7 +34,7 @@ fn clones(nodes: &[Node]) -> (TempDir, Vec<Node>) {
 
 /// Asserts that the node is rejected because another process runs with the same node ID: the node logs that
 /// reason and exits with a failure status.
-fn assert_fenced(node: &mut Node) {
+fn assert_rejected_as_duplicate(node: &mut Node) {
     assert!(!node.wait_for_exit().success());
     let log = node.log();
     assert!(log.contains("another process runs as node") && log.contains("--new-cluster"), "{log}");
@@ -65,7 +65,7 @@ fn clones_of_a_whole_cluster_do_not_affect_the_original() {
             let flush = || Client::try_connect(clone.address())?.try_run("FLUSHALL");
             let _ = flush();
         }
-        assert_fenced(clone);
+        assert_rejected_as_duplicate(clone);
     }
     for client in &mut cluster.clients() {
         assert_eq!(mismatches(client, "original"), []);
@@ -83,7 +83,7 @@ fn a_clone_of_a_running_node_is_rejected() {
         write_keys(&mut cluster.client(0), "original");
         let (_dir, mut clones) = clones(&cluster.nodes[..1]);
         clones[0].start(&["--seeds", &seeds(&cluster.nodes)]);
-        assert_fenced(&mut clones[0]);
+        assert_rejected_as_duplicate(&mut clones[0]);
         assert!(cluster.nodes[0].is_running());
         assert_eq!(mismatches(&mut cluster.client(0), "original"), []);
     }
@@ -103,7 +103,7 @@ fn the_process_that_starts_later_is_rejected_even_if_it_is_the_original() {
     write_keys(&mut client, "second");
 
     cluster.nodes[2].restart();
-    assert_fenced(&mut cluster.nodes[2]);
+    assert_rejected_as_duplicate(&mut cluster.nodes[2]);
     assert!(clones[0].is_running());
 
     // Once the clone has stopped, the original may rejoin. It has missed the writes that the clone received,
@@ -159,7 +159,7 @@ fn a_node_with_a_stale_data_directory_rejoins_immediately_but_serves_no_stale_re
 }
 
 #[test]
-fn a_rolling_restart_never_triggers_identity_fencing() {
+fn a_restarted_node_is_never_mistaken_for_a_clone() {
     let mut cluster = Cluster::start(3);
     for round in 0..9 {
         let index = round % 3;

@@ -121,7 +121,7 @@ fn large_writes_to_a_collection_keep_its_replicas_identical() {
 }
 
 #[test]
-fn each_element_is_popped_once_through_all_nodes() {
+fn concurrent_pops_through_all_nodes_return_each_element_once() {
     const ELEMENTS: usize = 300;
     let cluster = Cluster::start(3);
     let elements: Vec<String> = (0..ELEMENTS).map(|number| number.to_string()).collect();
@@ -235,7 +235,7 @@ fn a_read_of_an_uncached_large_collection_keeps_its_pipeline_order_and_database(
 }
 
 #[test]
-fn a_stale_replica_of_an_emptied_large_set_neither_returns_it_nor_blocks_writes() {
+fn a_stale_replica_neither_revives_an_emptied_large_set_nor_blocks_writes() {
     // Regression test, found with the Python library `channels_redis`. A read of only some elements of a
     // large collection also reports whether the collection has other elements. Two replicas differed only in
     // that flag, which read repair of the requested elements cannot fix, so a read-modify-write was retried

@@ -6,7 +6,7 @@ use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
 /// Runs one command for each number in `keys`. `command` builds the command from that number and a value of
 /// one kilobyte.
-fn fill(client: &mut Client, keys: Range<usize>, command: impl Fn(usize, &str) -> String) {
+fn run_for_each_key(client: &mut Client, keys: Range<usize>, command: impl Fn(usize, &str) -> String) {
     let value = "v".repeat(1_000);
     let lines: Vec<String> = keys.map(|key| command(key, &value)).collect();
     for reply in lines.chunks(100).flat_map(|chunk| client.pipeline(chunk)) {
@@ -36,8 +36,8 @@ fn lfu_keeps_keys_read_on_any_node_and_evicts_the_rest_from_all_replicas() {
     assert_eq!(clients[0].status("tombstone-grace-seconds"), "3600");
     let script = clients[0].run("SCRIPT LOAD return(1)").text();
     clients[0].run("CONSISTENCY ALL");
-    fill(&mut clients[0], 0..1_000, |key, value| format!("SET k:{key} {value}"));
-    fill(&mut clients[0], 1_000..2_000, |key, value| format!("HSET k:{key} field {value}"));
+    run_for_each_key(&mut clients[0], 0..1_000, |key, value| format!("SET k:{key} {value}"));
+    run_for_each_key(&mut clients[0], 1_000..2_000, |key, value| format!("HSET k:{key} field {value}"));
     clients.pop();
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
@@ -76,7 +76,7 @@ fn without_evictable_keys_writes_are_rejected_until_keys_are_deleted() {
         Cluster::start_with(1, &["--maxmemory-policy", "volatile-lru", "--notify-keyspace-events", "Ee"]);
     let (mut client, mut subscriber) = (cluster.client(0), cluster.client(0));
     subscriber.run("SUBSCRIBE __keyevent@0__:evicted");
-    fill(&mut client, 0..200, |key, value| format!("SET k:{key} {value}"));
+    run_for_each_key(&mut client, 0..200, |key, value| format!("SET k:{key} {value}"));
     client.run("SET brief value EX 3600");
     assert!(client.run("CONFIG SET maxmemory 100kb").error().contains("max-data"));
     client.run("CONFIG SET max-data 100kb");
@@ -90,7 +90,7 @@ fn without_evictable_keys_writes_are_rejected_until_keys_are_deleted() {
     assert_eq!(client.run("EVAL redis.call('del','a');redis.call('set','a','b') 0"), Reply::Null);
     assert_eq!(client.run("ACL SETUSER app off"), Reply::ok());
     cluster.nodes[0].wait_for_log("max-data is reached");
-    fill(&mut client, 0..200, |key, _| format!("DEL k:{key}"));
+    run_for_each_key(&mut client, 0..200, |key, _| format!("DEL k:{key}"));
     eventually_equals("writes are accepted again", &Reply::ok(), || client.run("SET more value"));
 }
 
@@ -98,9 +98,9 @@ fn without_evictable_keys_writes_are_rejected_until_keys_are_deleted() {
 fn deletions_reach_a_node_that_is_full() {
     let cluster = Cluster::start(3);
     let (mut client, mut full) = (cluster.client(0), cluster.client(2));
-    fill(&mut client, 0..200, |key, value| format!("SET k:{key} {value}"));
+    run_for_each_key(&mut client, 0..200, |key, value| format!("SET k:{key} {value}"));
     full.run("CONFIG SET max-data 20kb");
     cluster.nodes[2].wait_for_log("max-data is reached");
-    fill(&mut client, 0..200, |key, _| format!("DEL k:{key}"));
+    run_for_each_key(&mut client, 0..200, |key, _| format!("DEL k:{key}"));
     eventually_equals("writes are accepted again", &Reply::ok(), || full.run("SET more value"));
 }

@@ -4,7 +4,7 @@
 use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 
 /// The number of expired keys that the client's node has swept, from `INFO`.
-fn expired_keys(client: &mut Client) -> u64 {
+fn expired_key_count(client: &mut Client) -> u64 {
     client.info("stats", "expired_keys").parse().unwrap()
 }
 
@@ -52,7 +52,7 @@ fn expired_keys_are_swept_on_every_replica_once() {
     // times, and does not count the key as expired.
     clients[2].run("SET e:0 again");
     eventually("every node has swept the expired keys", || {
-        let swept: Vec<u64> = clients.iter_mut().map(expired_keys).collect();
+        let swept: Vec<u64> = clients.iter_mut().map(expired_key_count).collect();
         let expected = vec![KEYS as u64 - 1; 3];
         if swept == expected { Ok(()) } else { Err(format!("{swept:?}")) }
     });
@@ -75,7 +75,7 @@ fn expired_keys_are_swept_on_every_replica_once() {
     assert_eq!(clients[1].run("SET e:2 new NX"), Reply::ok());
     assert_eq!(clients[2].run("APPEND e:3 tail"), Reply::Integer(4));
     clients[1].run("CONFIG RESETSTAT");
-    assert_eq!(expired_keys(&mut clients[1]), 0);
+    assert_eq!(expired_key_count(&mut clients[1]), 0);
     // A node that was down when a key expired sweeps the key itself, and receives no stale value from its
     // peers.
     clients[0].run("SET late value PX 1000");
@@ -85,7 +85,7 @@ fn expired_keys_are_swept_on_every_replica_once() {
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
     let mut restarted = cluster.client(2);
-    eventually_equals("the restarted node has swept the key", &1, || expired_keys(&mut restarted));
+    eventually_equals("the restarted node has swept the key", &1, || expired_key_count(&mut restarted));
     assert_eq!(restarted.run("GET late"), Reply::Null);
     assert_eq!(restarted.run("GET e:3"), Reply::bulk("tail"));
 }

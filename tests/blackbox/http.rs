@@ -127,7 +127,7 @@ fn concurrent_writes_are_returned_as_siblings() {
 }
 
 #[test]
-fn a_response_does_not_wait_for_the_next_request() {
+fn a_response_is_sent_while_the_next_request_is_incomplete() {
     let (_nodes, http_ports, _dir) = start(1, &[]);
     let mut stream = TcpStream::connect(("127.0.0.1", http_ports[0])).unwrap();
     // The body is followed by the extra CRLF that some clients send, and by the start of the next request.
@@ -254,7 +254,7 @@ fn the_dashboard_and_alerts_use_only_exported_metrics() {
 }
 
 #[test]
-fn parameters_need_the_permissions_of_their_redis_commands() {
+fn query_parameters_need_the_permissions_of_the_equivalent_redis_commands() {
     let (nodes, http_ports, _dir) = start(1, &[]);
     let mut admin = nodes[0].client();
     admin.run("ACL SETUSER a on >b ~k +get +set +del +scan +select|1");

@@ -95,7 +95,7 @@ fn import_content(cluster: &Cluster, content: &[u8], flags: &[&str]) -> Output {
 }
 
 #[test]
-fn a_log_with_whole_batches_of_expired_keys_preserves_other_expiry_times() {
+fn many_expired_keys_in_a_log_do_not_affect_the_expiry_of_a_live_key() {
     let cluster = Cluster::start(1);
     let mut lines = vec!["SET token v PXAT 4102444800000".to_string()];
     lines.extend((0..3_000).flat_map(|key| [format!("SET short{key} v PXAT 5"), format!("DEL short{key}")]));
@@ -107,7 +107,7 @@ fn a_log_with_whole_batches_of_expired_keys_preserves_other_expiry_times() {
 }
 
 #[test]
-fn keys_of_a_snapshot_do_not_expire_before_the_log_has_changed_them() {
+fn keys_of_a_snapshot_expire_only_after_the_log_has_been_replayed() {
     let cluster = Cluster::start(1);
     let mut snapshot = RdbWriter::new(Vec::new()).unwrap();
     for key in ["counted", "persisted"] {

@@ -25,7 +25,7 @@ fn set_all(client: &mut Client, keys: u64) {
 
 /// Reads every `step`th key and checks its value. The keys of each pipeline are spread over the whole data
 /// set.
-fn get_all(client: &mut Client, keys: u64, step: u64) {
+fn assert_values(client: &mut Client, keys: u64, step: u64) {
     for first in (0..keys / KEYS_PER_PIPELINE).step_by(step as usize) {
         let keys = (first..keys).step_by((keys / KEYS_PER_PIPELINE) as usize);
         let lines: Vec<String> = keys.clone().map(|key| format!("GET key:{key}")).collect();
@@ -42,7 +42,7 @@ fn pipelined_reads_of_uncached_keys_reply_in_order() {
     node.start(&["--row-cache-size", "0", "--block-cache-size", "1mb", "--memtable-size", "1mb"]);
     let mut client = node.client_when_ready();
     set_all(&mut client, 20_000);
-    get_all(&mut client, 20_000, 1);
+    assert_values(&mut client, 20_000, 1);
     assert_eq!(client.info("memory", "used_memory_row_cache"), "0");
 }
 
@@ -53,7 +53,7 @@ fn a_node_fits_a_small_container_regardless_of_data_size() {
     node.start(&["--memory", MEMORY]);
     let mut client = node.client_when_ready();
     set_all(&mut client, KEYS);
-    get_all(&mut client, KEYS, 4);
+    assert_values(&mut client, KEYS, 4);
     let peak: u64 = client.info("memory", "used_memory_peak").parse().unwrap();
     assert!(peak < RESIDENT_BYTES_MAX, "{} MB", peak >> 20);
 }

@@ -11,7 +11,7 @@ fn start() -> Cluster {
 }
 
 #[test]
-fn the_overview_includes_the_activity_of_other_nodes_and_down_nodes() {
+fn the_overview_shows_the_activity_of_other_nodes_and_lists_down_nodes() {
     let mut cluster = start();
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
@@ -62,7 +62,7 @@ fn next_command(monitor: &mut Client) -> String {
 }
 
 #[test]
-fn a_monitor_sees_each_command_of_every_node_once_and_no_password() {
+fn a_monitor_sees_each_command_of_every_node_once_with_passwords_redacted() {
     let cluster = start();
     let mut monitor = cluster.client(0);
     assert_eq!([monitor.run("MONITOR"), monitor.run("MONITOR")], [Reply::ok(), Reply::ok()]);

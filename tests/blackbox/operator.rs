@@ -15,10 +15,10 @@ use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals
 
 /// Runs `gyre server` with a configuration file that contains `config_text`, and with these flags and
 /// environment variables. The server must fail to start. Returns its error output.
-fn startup_error(file: &str, flags: &[&str], variables: &[(&str, &str)]) -> String {
+fn startup_error(config_text: &str, flags: &[&str], variables: &[(&str, &str)]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("gyre.toml");
-    fs::write(&path, file).unwrap();
+    fs::write(&path, config_text).unwrap();
     let mut command = node::gyre();
     command.arg("server").arg("--config").arg(&path).arg("--dir").arg(dir.path().join("data"));
     let output = command.args(flags).envs(variables.iter().copied()).output().unwrap();
@@ -65,7 +65,7 @@ fn an_unusable_directory_is_named_in_the_error() {
 }
 
 #[test]
-fn settings_come_from_file_and_environment_and_flags_and_change_at_run_time() {
+fn settings_come_from_the_file_and_flags_and_can_be_changed_at_run_time() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("gyre.toml");
     fs::write(&file, "# kept\nslowlog-max-len = 11\ntimeout = 22\n").unwrap();
@@ -123,7 +123,7 @@ fn an_idle_worker_sleeps() {
 }
 
 #[test]
-fn clients_cannot_exhaust_the_file_descriptors_of_the_store() {
+fn clients_cannot_use_up_the_file_descriptors_that_the_store_needs() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
     node.limit_open_files(128, 700);

@@ -30,7 +30,7 @@ fn a_client_may_send_everything_before_it_reads() {
 }
 
 #[test]
-fn replies_larger_than_the_memory_are_sent_as_the_client_reads() {
+fn large_replies_are_produced_only_as_fast_as_the_client_reads() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     let value = vec![b'v'; 10 << 20];

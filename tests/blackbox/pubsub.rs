@@ -88,7 +88,7 @@ fn messages_of_one_connection_and_channel_arrive_in_order_across_nodes() {
 }
 
 #[test]
-fn messages_of_one_connection_arrive_in_order_where_every_node_is_a_replica() {
+fn messages_of_one_connection_arrive_in_order_if_every_node_is_a_replica() {
     let mut received = 0;
     publish_in_order("3", |channel, round| {
         assert_eq!((channel, round), (&*format!("channel-{}", received % 12), received / 12));

@@ -11,7 +11,7 @@ fn eval(client: &mut Client, script: &str, key: &str) -> Reply {
     client.call(&[b"EVAL", script.as_bytes(), b"1", key.as_bytes()])
 }
 
-fn exists(client: &mut Client, script: &str) -> bool {
+fn is_cached(client: &mut Client, script: &str) -> bool {
     client.run(&format!("SCRIPT EXISTS {}", sha1hex(script.as_bytes()))).array() == [Reply::Integer(1)]
 }
 
@@ -21,7 +21,7 @@ fn running_script(client: &mut Client) -> Option<String> {
 }
 
 #[test]
-fn evalsha_works_through_every_node_after_an_eval_through_any() {
+fn evalsha_works_on_every_node_after_an_eval_on_one_node() {
     let cluster = Cluster::start(5);
     let mut clients = cluster.clients();
     for round in 0..10 {
@@ -38,7 +38,7 @@ fn evalsha_works_through_every_node_after_an_eval_through_any() {
         }
     }
     assert_eq!(clients[0].run("SCRIPT FLUSH"), Reply::ok());
-    assert!(!exists(&mut clients[0], "return 9"));
+    assert!(!is_cached(&mut clients[0], "return 9"));
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn a_script_from_eval_outlives_the_node_that_ran_it() {
     let cached = || cluster.client(1).info("memory", "number_of_cached_scripts");
     eventually_equals("another node has cached the script", &"1".to_string(), cached);
     cluster.nodes[0].kill();
-    assert!(exists(&mut cluster.client(2), "return 1"));
+    assert!(is_cached(&mut cluster.client(2), "return 1"));
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn eval_caches_a_bounded_number_of_scripts_and_none_that_does_not_compile() {
     for _ in 0..2 {
         assert!(eval(&mut client, "return (", "k").error().contains("Error compiling script"));
     }
-    assert!(!exists(&mut client, "return ("));
+    assert!(!is_cached(&mut client, "return ("));
     client.call(&[b"SCRIPT", b"LOAD", b"return 'loaded'"]);
     for number in 0..510 {
         for _ in 0..2 {
@@ -66,12 +66,13 @@ fn eval_caches_a_bounded_number_of_scripts_and_none_that_does_not_compile() {
         }
     }
     assert_eq!(client.info("stats", "evicted_scripts"), "10");
-    let are_cached = ["return 9", "return 10", "return 'loaded'"].map(|script| exists(&mut client, script));
+    let are_cached =
+        ["return 9", "return 10", "return 'loaded'"].map(|script| is_cached(&mut client, script));
     assert_eq!(are_cached, [false, true, true]);
 }
 
 #[test]
-fn an_endless_script_is_visible_at_every_node_and_ends_with_its_client() {
+fn an_endless_script_is_visible_on_every_node_and_ends_when_its_client_disconnects() {
     let cluster = Cluster::start(3);
     let mut observer = cluster.client(2);
     // The script is sent once through each of two nodes. It always runs on the primary of `k`, so at least
@@ -92,7 +93,7 @@ fn an_endless_script_is_visible_at_every_node_and_ends_with_its_client() {
 }
 
 #[test]
-fn an_endless_script_ends_with_its_user_or_at_the_timeout() {
+fn an_endless_script_ends_when_its_user_is_deleted_or_it_times_out() {
     let cluster = Cluster::start(1);
     let (mut admin, mut app) = (cluster.client(0), cluster.client(0));
     admin.run("ACL SETUSER app on >p ~* &* +@all");

@@ -266,7 +266,7 @@ impl CartCluster for EmulatedPartition {
 }
 
 #[test]
-fn the_shopping_cart_of_the_documentation_loses_nothing() {
+fn the_documented_shopping_cart_example_loses_no_item() {
     let cluster = Cluster::start(3);
     run_cart_example(&mut EmulatedPartition { cluster, is_partitioned: false, side: Side::Any });
 }

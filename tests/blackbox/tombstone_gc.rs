@@ -39,7 +39,7 @@ fn status(cluster: &Cluster, index: usize) -> Value {
     cluster.nodes[index].run_cli_json(&["status"])
 }
 
-fn purged_keys(cluster: &Cluster, index: usize) -> u64 {
+fn purged_key_count(cluster: &Cluster, index: usize) -> u64 {
     status(cluster, index)["purged-keys"].as_u64().unwrap()
 }
 
@@ -47,11 +47,11 @@ fn purged_keys(cluster: &Cluster, index: usize) -> u64 {
 fn wait_until_purged(cluster: &Cluster, nodes: &[usize], keys: u64) {
     let deadline = Instant::now() + PURGE_TIMEOUT;
     for &index in nodes {
-        while purged_keys(cluster, index) < keys {
+        while purged_key_count(cluster, index) < keys {
             assert!(Instant::now() < deadline, "node {index}: {:#}", status(cluster, index));
             std::thread::sleep(Duration::from_millis(200));
         }
-        assert_eq!(purged_keys(cluster, index), keys, "node {index} purged too many keys");
+        assert_eq!(purged_key_count(cluster, index), keys, "node {index} purged too many keys");
     }
 }
 
@@ -164,7 +164,7 @@ fn a_down_node_blocks_tombstone_gc_and_resurrects_no_key() {
     cluster.wait_until_ready();
     let deadline = Instant::now() + PURGE_TIMEOUT;
     // Each key is on three of the four nodes.
-    while (0..4).map(|index| purged_keys(&cluster, index)).sum::<u64>() < 300 * 3 {
+    while (0..4).map(|index| purged_key_count(&cluster, index)).sum::<u64>() < 300 * 3 {
         assert!(Instant::now() < deadline, "{:#}", status(&cluster, 2));
         std::thread::sleep(Duration::from_millis(200));
     }

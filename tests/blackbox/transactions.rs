@@ -106,7 +106,7 @@ fn peer_requests_served(cluster: &Cluster) -> i64 {
 }
 
 #[test]
-fn a_script_takes_two_round_trips_regardless_of_its_commands() {
+fn a_script_needs_few_peer_requests_however_many_commands_it_calls() {
     const RUNS: i64 = 40;
     let cluster = Cluster::start(3);
     let script = "for i = 1, 20 do redis.call('INCR', KEYS[1] .. 'id') redis.call('LPUSH', KEYS[1] .. 'wait', i) \

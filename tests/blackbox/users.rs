@@ -179,7 +179,7 @@ fn broadcast_tracking_names_only_keys_that_the_user_may_read() {
 }
 
 #[test]
-fn a_connection_closes_when_its_user_may_not_use_its_database_or_its_channel() {
+fn a_connection_closes_when_it_loses_access_to_its_database_or_channel() {
     let cluster = Cluster::start(1);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~* +@all");

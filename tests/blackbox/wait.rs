@@ -97,7 +97,7 @@ fn a_frozen_replica_is_counted_only_after_it_has_thawed() {
 }
 
 #[test]
-fn a_healthy_cluster_reaches_all_replicas_after_many_contended_writes() {
+fn wait_counts_all_replicas_after_many_contended_writes() {
     let cluster = Cluster::start(3);
     std::thread::scope(|scope| {
         for number in 0..6 {
@@ -134,7 +134,7 @@ fn writes_at_one_reach_the_two_replicas_that_are_up() {
 }
 
 #[test]
-fn only_the_replicas_of_a_key_matter_and_a_fallback_counts() {
+fn wait_ignores_non_replicas_and_counts_a_fallback() {
     let mut cluster = Cluster::start(5);
     let unaffected_tag =
         tag_with(&cluster, |replica_nodes| !replica_nodes.contains(&4) && !replica_nodes.contains(&0));
@@ -154,7 +154,7 @@ fn only_the_replicas_of_a_key_matter_and_a_fallback_counts() {
 }
 
 #[test]
-fn a_frozen_primary_neither_delays_wait_nor_counts_after_a_timeout() {
+fn a_frozen_primary_does_not_delay_wait_and_a_timed_out_write_counts_no_replica() {
     let cluster = Cluster::start_with(3, &["--request-timeout-ms", "3000", "--stall-timeout-ms", "2500"]);
     let key = tag_with(&cluster, |replica_nodes| replica_nodes[0] == 2);
     let [mut earlier, mut increment, mut transaction] = [0, 0, 1].map(|node| cluster.client(node));
@@ -173,7 +173,7 @@ fn a_frozen_primary_neither_delays_wait_nor_counts_after_a_timeout() {
 }
 
 #[test]
-fn uncommitted_writes_are_on_no_replica() {
+fn wait_in_a_transaction_counts_no_replica_for_its_uncommitted_writes() {
     let cluster = Cluster::start(1);
     let replies = cluster.client(0).pipeline(&["MULTI", "SET k v", "WAIT 1 0", "EXEC"].map(String::from));
     assert_eq!(replies[3], Reply::Array(vec![Reply::ok(), Reply::Integer(0)]));

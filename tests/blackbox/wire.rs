@@ -3,7 +3,7 @@
 use crate::support::{Client, Cluster, Reply, eventually_equals};
 
 #[test]
-fn hostile_bytes_get_redis_errors_and_a_closed_connection() {
+fn malformed_requests_get_redis_errors_and_a_closed_connection() {
     let cluster = Cluster::start(1);
     let cases: [(&[u8], &str); 10] = [
         (b"*2147483648\r\n", "invalid multibulk length"),
@@ -46,7 +46,7 @@ fn the_peer_port_survives_garbage_input() {
 }
 
 #[test]
-fn unknown_commands_and_wrong_arities_keep_the_connection() {
+fn unknown_commands_and_wrong_arities_leave_the_connection_open() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     assert!(

@@ -20,7 +20,9 @@ fn key(number: usize) -> String {
 fn value(number: usize) -> String {
     // The value is nearly incompressible, so that each block of an SST file holds only a few rows.
     (0..8u64)
-        .map(|part| format!("{:016x}", (number as u64 + part).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
+        .map(|word_index| {
+            format!("{:016x}", (number as u64 + word_index).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+        })
         .collect()
 }
 

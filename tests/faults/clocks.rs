@@ -54,17 +54,17 @@ impl FakeClock {
         let path = dir.join("clock");
         let file = File::create(&path).unwrap();
         let clock = FakeClock { library, path, file };
-        clock.set(0);
+        clock.set_offset_seconds(0);
         Some(clock)
     }
 
     /// Immediately sets the clock `ahead_seconds` ahead of the system clock.
-    fn set(&self, ahead_seconds: i64) {
-        self.set_ms(1_000 * ahead_seconds);
+    fn set_offset_seconds(&self, ahead_seconds: i64) {
+        self.set_offset_ms(1_000 * ahead_seconds);
     }
 
     /// Immediately sets the clock `ahead_ms` ahead of the system clock.
-    pub(crate) fn set_ms(&self, ahead_ms: i64) {
+    pub(crate) fn set_offset_ms(&self, ahead_ms: i64) {
         self.file.write_all_at(&ahead_ms.to_ne_bytes(), 0).unwrap();
     }
 
@@ -104,7 +104,7 @@ fn no_acknowledged_write_is_lost_when_a_clock_jumps_an_hour_back_and_forth() {
     let groups = load::run(&groups_at_one_and_quorum(&cluster), |progress| {
         progress.wait_for(OPERATIONS_PER_STEP);
         for ahead_seconds in [3_600, -3_600, 3_600] {
-            clock.set(ahead_seconds);
+            clock.set_offset_seconds(ahead_seconds);
             wait_for_clock_state(&cluster, "outvoted");
             progress.wait_for(OPERATIONS_PER_STEP);
         }
@@ -112,12 +112,12 @@ fn no_acknowledged_write_is_lost_when_a_clock_jumps_an_hour_back_and_forth() {
         // they make there must still supersede the ones that the killed node coordinated.
         cluster.nodes[SKEWED_NODE].kill();
         progress.wait_for(OPERATIONS_PER_STEP);
-        clock.set(-3_600);
+        clock.set_offset_seconds(-3_600);
         cluster.nodes[SKEWED_NODE].restart();
         cluster.wait_until_ready();
         wait_for_clock_state(&cluster, "outvoted");
         progress.wait_for(OPERATIONS_PER_STEP);
-        clock.set(0);
+        clock.set_offset_seconds(0);
         wait_for_clock_state(&cluster, "agreed");
         progress.wait_for(OPERATIONS_PER_STEP);
     });
@@ -129,7 +129,7 @@ fn a_wrong_clock_is_reported_by_its_node_and_its_peers_and_does_not_expire_keys(
     let dir = tempfile::tempdir().unwrap();
     let Some(clock) = FakeClock::new(dir.path()) else { return };
     let cluster = cluster(&clock);
-    clock.set(3_600);
+    clock.set_offset_seconds(3_600);
     wait_for_clock_state(&cluster, "outvoted");
     let (mut skewed, mut correct) = (cluster.client(SKEWED_NODE), cluster.client(0));
     let warnings = skewed.status("warnings");
@@ -167,7 +167,7 @@ fn a_single_node_keeps_versions_monotonic_when_its_clock_is_set_back_during_a_re
     let mut client = node.client_when_ready();
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k before"));
     node.kill();
-    clock.set(-3_600);
+    clock.set_offset_seconds(-3_600);
     node.restart();
     let mut client = node.client_when_ready();
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k after"));
@@ -187,7 +187,7 @@ fn the_idle_timeout_is_unaffected_by_clock_jumps() {
     for ahead_seconds in [3_600, -3_600] {
         let (mut client, started) = (node.client(), Instant::now());
         assert_eq!(client.run("PING"), Reply::Simple("PONG".into()));
-        clock.set(ahead_seconds);
+        clock.set_offset_seconds(ahead_seconds);
         assert_eq!(client.read_until_close().unwrap(), b"");
         let idle = started.elapsed();
         assert!((TIMEOUT..2 * TIMEOUT).contains(&idle), "closed after {idle:?}, {ahead_seconds} s ahead");
@@ -203,12 +203,12 @@ fn a_node_whose_messages_are_rejected_still_learns_the_clocks_of_its_peers() {
     // With its peers down, the node has to trust its own clock, which is an hour ahead. When the clock is
     // then corrected, no peer can confirm the new time, so the node stays an hour ahead. Once the peers have
     // restarted, they reject its messages for that reason.
-    clock.set(3_600);
+    clock.set_offset_seconds(3_600);
     cluster.nodes[SKEWED_NODE].restart();
     let mut client = cluster.nodes[SKEWED_NODE].client_when_ready();
     client.run("CONSISTENCY ONE");
     eventually_equals("a timestamp is issued", &Reply::ok(), || client.run("SET key value"));
-    clock.set(0);
+    clock.set_offset_seconds(0);
     wait_for_clock_state(&cluster, "unconfirmed");
     [0, 2].into_iter().for_each(|index| cluster.nodes[index].restart());
     wait_for_clock_state(&cluster, "agreed");

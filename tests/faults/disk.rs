@@ -81,8 +81,8 @@ fn key(number: usize) -> String {
     format!("key:{number}")
 }
 
-fn integer_reply(keys: usize) -> Reply {
-    Reply::Integer(i64::try_from(keys).unwrap())
+fn integer_reply(number: usize) -> Reply {
+    Reply::Integer(i64::try_from(number).unwrap())
 }
 
 fn set(client: &mut Client, number: usize) -> Reply {

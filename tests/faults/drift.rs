@@ -62,17 +62,17 @@ fn wait_for_anti_entropy(cluster: &Cluster) -> Duration {
     let started = Instant::now();
     // Only every few seconds does a node check whether any slot is marked for repair. Anti-entropy therefore
     // counts as finished only once it has been idle for longer than that.
-    let mut done_since: Option<Instant> = None;
-    while done_since.is_none_or(|since| since.elapsed() < Duration::from_secs(7)) {
+    let mut idle_since: Option<Instant> = None;
+    while idle_since.is_none_or(|since| since.elapsed() < Duration::from_secs(7)) {
         assert!(
             started.elapsed() < REPAIR_TIMEOUT,
             "anti-entropy has not finished: {:?}",
             status(cluster, 0)
         );
         thread::sleep(Duration::from_millis(100));
-        done_since = is_anti_entropy_idle(cluster).then(|| done_since.unwrap_or_else(Instant::now));
+        idle_since = is_anti_entropy_idle(cluster).then(|| idle_since.unwrap_or_else(Instant::now));
     }
-    done_since.map_or(Duration::ZERO, |since| since - started)
+    idle_since.map_or(Duration::ZERO, |since| since - started)
 }
 
 #[test]

@@ -192,9 +192,9 @@ fn remove_leftovers() {
     let names = list.lines().filter_map(|line| line.split_whitespace().next());
     for name in names {
         let process = name.strip_prefix(NAME_PREFIX).and_then(|rest| rest.split('-').next());
-        let is_ours =
+        let is_test_namespace =
             process.is_some_and(|id| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_digit()));
-        if is_ours && process.is_some_and(|id| fs::metadata(format!("/proc/{id}")).is_err()) {
+        if is_test_namespace && process.is_some_and(|id| fs::metadata(format!("/proc/{id}")).is_err()) {
             log_cleanup_error(&ip(&["netns", "delete", name]));
         }
     }

@@ -98,7 +98,7 @@ pub(crate) fn rolling_restart(levels: &[Level]) -> Report {
 }
 
 #[test]
-fn a_rolling_restart_loses_no_write_and_keeps_one_and_quorum_available() {
+fn a_rolling_restart_loses_no_write_and_stays_available_at_levels_one_and_quorum() {
     rolling_restart(&[Level::One, Level::StrictQuorum]);
 }
 

@@ -25,7 +25,7 @@ fn count_lost_writes(nodes: usize, attempts: usize) -> usize {
     const THREADS: usize = 4;
     let dir = tempfile::tempdir().unwrap();
     let Some(clock) = FakeClock::new(dir.path()) else { return 0 };
-    clock.set_ms(SKEW_MS);
+    clock.set_offset_ms(SKEW_MS);
     let cluster = Cluster::start_with_builder(nodes, PRODUCTION_TIMEOUTS, |index, dir, name| {
         let mut node = Node::new(dir, name);
         if index % 2 == 1 {
@@ -71,7 +71,7 @@ struct Lock {
     holder: AtomicU64,
     times_acquired: AtomicU64,
     /// The number of commands that failed or got no reply.
-    in_doubt: AtomicU64,
+    failed_commands: AtomicU64,
     is_done: AtomicBool,
 }
 
@@ -102,7 +102,7 @@ impl Lock {
             }
             Ok(Reply::Simple(_)) => {}
             Ok(Reply::Error(_)) | Err(_) => {
-                self.in_doubt.fetch_add(1, Ordering::SeqCst);
+                self.failed_commands.fetch_add(1, Ordering::SeqCst);
                 return None;
             }
             Ok(other) => panic!("{other:?}"),
@@ -122,7 +122,7 @@ impl Lock {
                 panic!("client {client} released the lock, but {deleted} keys were deleted")
             }
             _ => {
-                self.in_doubt.fetch_add(1, Ordering::SeqCst);
+                self.failed_commands.fetch_add(1, Ordering::SeqCst);
                 None
             }
         }
@@ -169,7 +169,7 @@ fn a_lock_has_one_holder_while_nodes_are_killed_and_frozen() {
         }
         lock.is_done.store(true, Ordering::SeqCst);
     });
-    let (acquired, in_doubt) = (lock.times_acquired.into_inner(), lock.in_doubt.into_inner());
+    let (acquired, in_doubt) = (lock.times_acquired.into_inner(), lock.failed_commands.into_inner());
     eprintln!("the lock was acquired {acquired} times; {in_doubt} commands failed or got no reply");
     assert!(acquired > 300, "the lock was acquired only {acquired} times");
 }

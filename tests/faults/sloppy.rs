@@ -39,7 +39,7 @@ fn a_rolling_restart_fails_no_operation_if_clients_switch_nodes() {
 }
 
 #[test]
-fn both_sides_of_a_partition_serve_and_their_hints_drain_after_it() {
+fn both_sides_of_a_partition_serve_requests_and_deliver_their_hints_after_it_heals() {
     const SIDES: [(&str, &[usize]); 2] = [("side of two", &[0, 1]), ("side of three", &[2, 3, 4])];
     let Some(network) = Network::start(5) else { return };
     let mut cluster = network.cluster(PRODUCTION_TIMEOUTS);

@@ -48,7 +48,7 @@ struct SwitchState {
     /// The condition of each link, indexed by the sending host and then by the receiving host.
     conditions: Mutex<Vec<Vec<LinkCondition>>>,
     delayed: Mutex<BinaryHeap<DelayedPacket>>,
-    has_delayed: Condvar,
+    delayed_packet_added: Condvar,
     packets_seen: AtomicU64,
     stopping: AtomicBool,
 }
@@ -70,7 +70,7 @@ impl Switch {
             devices,
             conditions: Mutex::new(vec![vec![LinkCondition::default(); hosts]; hosts]),
             delayed: Mutex::default(),
-            has_delayed: Condvar::new(),
+            delayed_packet_added: Condvar::new(),
             packets_seen: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
         });
@@ -93,7 +93,7 @@ impl Switch {
     /// Stops the switch. The devices must already be deleted.
     pub(crate) fn stop(&mut self) {
         self.shared.stopping.store(true, Ordering::Relaxed);
-        self.shared.has_delayed.notify_all();
+        self.shared.delayed_packet_added.notify_all();
         for thread in self.threads.drain(..) {
             // A thread that panicked has already printed its message.
             let _ = thread.join();
@@ -126,7 +126,7 @@ impl SwitchState {
         if delayed.len() < DELAYED_PACKETS_MAX {
             let due = Instant::now() + condition.delay;
             delayed.push(DelayedPacket { due, sequence, to, packet: packet.to_vec() });
-            self.has_delayed.notify_one();
+            self.delayed_packet_added.notify_one();
         }
     }
 
@@ -141,12 +141,12 @@ impl SwitchState {
         while !self.stopping.load(Ordering::Relaxed) {
             let now = Instant::now();
             let Some(first) = delayed.peek() else {
-                delayed = self.has_delayed.wait(delayed).unwrap();
+                delayed = self.delayed_packet_added.wait(delayed).unwrap();
                 continue;
             };
             if first.due > now {
                 let wait = first.due - now;
-                delayed = self.has_delayed.wait_timeout(delayed, wait).unwrap().0;
+                delayed = self.delayed_packet_added.wait_timeout(delayed, wait).unwrap().0;
                 continue;
             }
             if let Some(due) = delayed.pop() {

@@ -363,8 +363,8 @@ impl Drop for Node {
 /// The `gyre` command (`GYRE_BINARY`, or the binary built for the tests), without inherited `GYRE_*`
 /// environment variables.
 pub(crate) fn gyre() -> Command {
-    let server_command = std::env::var_os("GYRE_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_gyre").into());
-    let mut command = Command::new(server_command);
+    let binary = std::env::var_os("GYRE_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_gyre").into());
+    let mut command = Command::new(binary);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("GYRE_") {
             command.env_remove(name);

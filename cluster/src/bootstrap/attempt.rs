@@ -37,8 +37,8 @@ pub(super) struct Attempt {
 /// the times since which the two sets have been unchanged.
 #[derive(Debug, Default)]
 pub(super) struct Settling {
-    core: BTreeMap<NodeId, u64>,
-    core_since: MonoMicros,
+    required_nodes: BTreeMap<NodeId, u64>,
+    required_since: MonoMicros,
     optional_nodes: BTreeMap<NodeId, u64>,
     optional_since: MonoMicros,
 }
@@ -101,12 +101,12 @@ impl Bootstrap {
         ballot: BootstrapBallot,
         holder: NodeId,
     ) {
-        let Ok(core) = self.core(now) else { return };
+        let Ok(required_nodes) = self.required_nodes(now) else { return };
         let Some(attempt) = &mut self.attempt else { return };
         if attempt.ballot != ballot {
             return;
         }
-        if core.is_none_or(|core| core.contains(&from)) {
+        if required_nodes.is_none_or(|required_nodes| required_nodes.contains(&from)) {
             if holder < self.options.member.id {
                 self.end_attempt(now);
             }
@@ -129,10 +129,10 @@ impl Bootstrap {
         let me = self.options.member.id;
         // Recompute the required nodes at commit time, since a node may have disappeared or changed its
         // seeds.
-        let has_core_promised = matches!(self.core(now), Ok(Some(core))
-            if core.iter().all(|node| *node == me || promised.contains(node)));
+        let have_required_nodes_promised = matches!(self.required_nodes(now), Ok(Some(required_nodes))
+            if required_nodes.iter().all(|node| *node == me || promised.contains(node)));
         let should_wait = age_ms < OPTIONAL_NODES_TIMEOUT_MS && promised.len() < attempt.invited.len();
-        if has_core_promised && !should_wait {
+        if have_required_nodes_promised && !should_wait {
             let members = promised.iter().filter_map(|&node| self.view.latest(node));
             let members: Vec<Member> = members.map(|status| status.member.clone()).collect();
             let topology = self.build_topology(attempt.ballot.cluster_id, members);
@@ -149,17 +149,18 @@ impl Bootstrap {
     /// Starts an attempt if this node is the proposer and the set of nodes is stable.
     pub(super) fn propose(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
         let me = self.options.member.id;
-        let (Ok(Some(core)), None, None) = (self.core(now), &self.promise, &self.attempt) else {
+        let (Ok(Some(required_nodes)), None, None) = (self.required_nodes(now), &self.promise, &self.attempt)
+        else {
             self.settling = Settling::default();
             return;
         };
-        let optional_nodes = self.optional_nodes(now, &core);
-        self.track_stability(now, &core, &optional_nodes);
+        let optional_nodes = self.optional_nodes(now, &required_nodes);
+        self.track_stability(now, &required_nodes, &optional_nodes);
         let stable_ms = |since: MonoMicros| now.micros_since(since) / 1_000;
-        let is_settled = stable_ms(self.settling.core_since) >= self.options.settle_ms
+        let is_settled = stable_ms(self.settling.required_since) >= self.options.settle_ms
             && (stable_ms(self.settling.optional_since) >= self.options.settle_ms
-                || stable_ms(self.settling.core_since) >= SETTLE_PERIODS_MAX * self.options.settle_ms);
-        if !self.is_proposer(&core) || !is_settled || now < self.retry_at {
+                || stable_ms(self.settling.required_since) >= SETTLE_PERIODS_MAX * self.options.settle_ms);
+        if !self.is_proposer(&required_nodes) || !is_settled || now < self.retry_at {
             return;
         }
         self.attempts += 1;
@@ -169,7 +170,7 @@ impl Bootstrap {
             attempt: self.attempts,
             cluster_id: self.cluster_id(self.attempts),
         };
-        let invited = core
+        let invited = required_nodes
             .iter()
             .chain(&optional_nodes)
             .filter(|&&node| node != me)
@@ -181,32 +182,32 @@ impl Bootstrap {
     }
 
     /// Whether this node is the proposer.
-    fn is_proposer(&self, core: &BTreeSet<NodeId>) -> bool {
+    fn is_proposer(&self, required_nodes: &BTreeSet<NodeId>) -> bool {
         #[cfg(test)]
         if self.is_competing_proposer {
             return true;
         }
-        core.first() == Some(&self.options.member.id)
+        required_nodes.first() == Some(&self.options.member.id)
     }
 
     fn track_stability(
         &mut self,
         now: MonoMicros,
-        core: &BTreeSet<NodeId>,
+        required_nodes: &BTreeSet<NodeId>,
         optional_nodes: &BTreeSet<NodeId>,
     ) {
         let incarnations = |nodes: &BTreeSet<NodeId>| -> BTreeMap<NodeId, u64> {
             let incarnation = |node| self.view.latest(node).map_or(0, |status| status.member.incarnation);
             nodes.iter().map(|&node| (node, incarnation(node))).collect()
         };
-        let (core, optional_nodes) = (incarnations(core), incarnations(optional_nodes));
-        if core != self.settling.core {
-            (self.settling.core, self.settling.core_since) = (core, now);
+        let (required_nodes, optional_nodes) = (incarnations(required_nodes), incarnations(optional_nodes));
+        if required_nodes != self.settling.required_nodes {
+            (self.settling.required_nodes, self.settling.required_since) = (required_nodes, now);
         }
         if optional_nodes != self.settling.optional_nodes {
             (self.settling.optional_nodes, self.settling.optional_since) = (optional_nodes, now);
         }
-        self.settling.optional_since = self.settling.optional_since.max(self.settling.core_since);
+        self.settling.optional_since = self.settling.optional_since.max(self.settling.required_since);
     }
 
     /// Sends the proposal, and periodically resends it, to the nodes that have not promised.
@@ -236,10 +237,10 @@ impl Bootstrap {
 
     /// The cluster ID that attempt number `attempt` proposes. Never zero.
     pub(super) fn cluster_id(&self, attempt: u64) -> u128 {
-        let mut seed = [0u8; 24];
-        let (random, number) = seed.split_at_mut(16);
+        let mut hash_input = [0u8; 24];
+        let (random, number) = hash_input.split_at_mut(16);
         random.copy_from_slice(&self.options.random.to_le_bytes());
         number.copy_from_slice(&attempt.to_le_bytes());
-        murmur3_128(&seed).max(1)
+        murmur3_128(&hash_input).max(1)
     }
 }

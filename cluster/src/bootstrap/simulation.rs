@@ -77,8 +77,8 @@ pub(super) struct World {
 }
 
 impl World {
-    fn new(seed: u64) -> World {
-        let mut rng = Rng::with_seed(seed);
+    fn new(random_seed: u64) -> World {
+        let mut rng = Rng::with_seed(random_seed);
         let count = 1 + rng.usize(..8);
         let root = (rng.u64(..100) < 40).then(|| rng.usize(..count));
         let seeds = match root {

@@ -239,7 +239,7 @@ fn deliver_statuses(bootstrap: &mut Bootstrap, ms: u64) -> Vec<BootstrapEffect> 
 }
 
 #[test]
-fn a_proposer_needs_a_promise_from_every_core_node() {
+fn a_proposer_needs_a_promise_from_every_required_node() {
     let (mut bootstrap, ballot, proposed_at) = proposer_of_three();
     for id in [6, 8] {
         step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Accept { ballot }));
@@ -268,7 +268,7 @@ fn a_proposer_needs_a_promise_from_every_core_node() {
 }
 
 #[test]
-fn an_unresponsive_node_outside_the_core_is_left_out() {
+fn an_unresponsive_optional_node_is_left_out() {
     let (mut bootstrap, ballot, proposed_at) = proposer_of_three();
     for id in [6, 7] {
         step(&mut bootstrap, proposed_at, message(id, BootstrapMessage::Accept { ballot }));
@@ -359,7 +359,7 @@ fn a_node_with_data_may_bootstrap_but_not_join_an_existing_cluster() {
 }
 
 #[test]
-fn a_node_that_promised_this_cluster_joins_without_disk_loss() {
+fn joining_the_promised_cluster_is_not_mistaken_for_disk_loss() {
     let topology = Topology::bootstrap(9, "test", 3, [1, 2].map(|id| member(NodeId(id), 0, 1)));
     let promise = Promise { ballot: BootstrapBallot { cluster_id: 9, ..ballot(2, 1, 1) }, addr: address(2) };
     let (mut bootstrap, _) = start(options(1, 2, &[2]), Some(promise));

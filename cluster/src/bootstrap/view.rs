@@ -98,14 +98,14 @@ impl View {
     /// # Errors
     /// The reason that the required nodes cannot form a cluster yet: an unreachable seed, an unresponsive
     /// node, or a node with a different replication factor.
-    pub(super) fn core(
+    pub(super) fn required_nodes(
         &self,
         now: MonoMicros,
         me: NodeId,
         own_seeds: &[SeedView],
         replication_factor: u8,
     ) -> Result<Option<BTreeSet<NodeId>>, WaitReason> {
-        let mut core = BTreeSet::from([me]);
+        let mut required_nodes = BTreeSet::from([me]);
         let mut listed_by: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
         let mut to_visit = vec![me];
         while let Some(node) = to_visit.pop() {
@@ -123,13 +123,13 @@ impl View {
                 let unreachable = || WaitReason::Seed { addr: seed.addr.clone(), listed_by: node };
                 let next = seed.node.ok_or_else(unreachable)?;
                 listed_by.entry(next).or_default().push(node);
-                if core.insert(next) {
+                if required_nodes.insert(next) {
                     to_visit.push(next);
                 }
             }
         }
         let dependents = transitive_dependents(me, &listed_by);
-        Ok((dependents == core).then_some(core))
+        Ok((dependents == required_nodes).then_some(required_nodes))
     }
 }
 

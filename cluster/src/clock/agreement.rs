@@ -63,7 +63,7 @@ pub const STARTUP_VOTE_INTERVAL_MS: u64 = 100;
 /// How long a starting node waits for a majority before it uses the votes it has, in milliseconds.
 pub const STARTUP_WAIT_MS_MAX: u64 = 3_000;
 /// Number of votes, including the node's own, that counts as a majority in a large cluster.
-pub const VOTES_MAX: usize = 9;
+pub const VOTES_NEEDED_MAX: usize = 9;
 /// Number of peers that are *probed* (asked for their clock reading) per round. The peers that were probed
 /// least recently go first.
 pub const PROBES_MAX: usize = 4;
@@ -76,7 +76,7 @@ pub const SAMPLE_AGE_MS_MAX: u64 = 60_000;
 pub const FRESH_SAMPLE_AGE_MS_MAX: u64 = 5_000;
 /// After a restart, the HLC starts from a persisted upper bound on the timestamps that the node has issued.
 /// This is how far that bound may be ahead of the last issued timestamp, in milliseconds.
-const HIGH_WATER_MARK_LEAD_MS_MAX: u64 = 1_000;
+const PERSISTED_BOUND_LEAD_MS_MAX: u64 = 1_000;
 /// A sample is discarded if its error bound exceeds both half of the allowed drift and this value, in
 /// microseconds.
 const TOLERATED_ERROR_US: u64 = 50_000;
@@ -228,20 +228,20 @@ impl ClockAgreement {
     /// the cluster time. `members` includes this node, and `hlc` is this node's hybrid logical clock.
     pub fn run_round(&mut self, now: MonoMicros, wall_us: u64, hlc: Hlc, members: &[NodeId]) -> ClockVerdict {
         self.drop_stale_samples(now, members);
-        let wall = offset_from_monotonic(now, wall_us);
+        let wall_offset_us = offset_from_monotonic(now, wall_us);
         let (offset, state) = if members.len() <= 1 {
-            (wall, ClockState::Agreed)
+            (wall_offset_us, ClockState::Agreed)
         } else if self.can_vote(now, members.len()) {
-            self.vote(now, wall, hlc, members.len())
+            self.vote(now, wall_offset_us, hlc, members.len())
         } else {
-            (wall, ClockState::Settling)
+            (wall_offset_us, ClockState::Settling)
         };
         if state != ClockState::Settling {
             self.offset_us = Some(offset);
         }
         self.verdict = ClockVerdict {
             offset_us: offset,
-            correction_us: offset.saturating_sub(wall),
+            correction_us: offset.saturating_sub(wall_offset_us),
             state,
             votes: self.samples.len() + 1,
             majority_hlc: self.majority_hlc(hlc, members.len()),
@@ -256,17 +256,18 @@ impl ClockAgreement {
     }
 
     /// Whether enough members have voted to establish a cluster time, or the startup wait has elapsed.
-    fn can_vote(&self, now: MonoMicros, members: usize) -> bool {
+    fn can_vote(&self, now: MonoMicros, member_count: usize) -> bool {
         let has_waited = now.micros_since(self.started) >= STARTUP_WAIT_MS_MAX * 1_000;
-        self.has_cluster_time() || self.samples.len() + 1 >= votes_needed(members) || has_waited
+        self.has_cluster_time() || self.samples.len() + 1 >= votes_needed(member_count) || has_waited
     }
 
     /// Returns the new cluster time and the state of the local wall clock. All times here are offsets from
     /// the monotonic clock, in microseconds.
-    fn vote(&self, now: MonoMicros, wall: i64, hlc: Hlc, members: usize) -> (i64, ClockState) {
+    fn vote(&self, now: MonoMicros, wall_offset_us: i64, hlc: Hlc, member_count: usize) -> (i64, ClockState) {
         let previous = self.offset_us.or_else(|| self.median_peer_time());
-        let reference = previous.unwrap_or(wall);
-        let votes = self.samples.values().map(|sample| sample.nearest_to(reference, now)).chain([wall]);
+        let reference = previous.unwrap_or(wall_offset_us);
+        let votes =
+            self.samples.values().map(|sample| sample.nearest_to(reference, now)).chain([wall_offset_us]);
         let votes: Vec<i64> = votes.collect();
         let is_far = |from: i64, to: i64| from.abs_diff(to) > self.drift_us_max.unsigned_abs();
         let (low, high) = medians(votes.clone());
@@ -279,13 +280,13 @@ impl ClockAgreement {
             let fresh = self.samples.values().filter(is_fresh);
             let supporting_votes =
                 fresh.filter(|sample| supports_jump(sample.nearest_to(reference, now))).count();
-            if supporting_votes + usize::from(supports_jump(wall)) < votes_needed(members) {
+            if supporting_votes + usize::from(supports_jump(wall_offset_us)) < votes_needed(member_count) {
                 time = reference;
             }
         }
-        if !is_far(time, wall) {
-            (wall, ClockState::Agreed)
-        } else if votes.len() >= votes_needed(members) {
+        if !is_far(time, wall_offset_us) {
+            (wall_offset_us, ClockState::Agreed)
+        } else if votes.len() >= votes_needed(member_count) {
             (time, ClockState::Outvoted)
         } else {
             (time, ClockState::Unconfirmed)
@@ -297,7 +298,7 @@ impl ClockAgreement {
     fn is_behind_issued_timestamps(&self, offset_us: i64, now: MonoMicros, hlc: Hlc) -> bool {
         let last_issued = offset_from_monotonic(
             now,
-            hlc.millis().saturating_sub(HIGH_WATER_MARK_LEAD_MS_MAX).saturating_mul(1_000),
+            hlc.millis().saturating_sub(PERSISTED_BOUND_LEAD_MS_MAX).saturating_mul(1_000),
         );
         offset_us < last_issued.saturating_sub(self.drift_us_max)
     }
@@ -318,8 +319,8 @@ impl ClockAgreement {
 }
 
 /// The number of votes that counts as a majority of `members`.
-fn votes_needed(members: usize) -> usize {
-    (members / 2 + 1).min(VOTES_MAX)
+fn votes_needed(member_count: usize) -> usize {
+    (member_count / 2 + 1).min(VOTES_NEEDED_MAX)
 }
 
 fn offset_from_monotonic(now: MonoMicros, wall_us: u64) -> i64 {

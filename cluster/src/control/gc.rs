@@ -175,11 +175,8 @@ impl Control {
     /// against its peers' clocks, and the store has not failed. A grace period that reaches back before the
     /// Unix epoch disables tombstone GC.
     fn can_run_gc(&self, context: &ControlContext) -> bool {
-        let has_grace_elapsed = context.now.wall.0 > millis(context.settings.tombstone_grace);
-        has_grace_elapsed
-            && self.topology.is_some()
-            && self.clock.is_trusted()
-            && self.store.poisoned().is_none()
+        let is_gc_enabled = context.now.wall.0 > millis(context.settings.tombstone_grace);
+        is_gc_enabled && self.topology.is_some() && self.clock.is_trusted() && self.store.poisoned().is_none()
     }
 
     /// The retention floors of all members, including this node. While any member is expired, a floor counts

@@ -189,7 +189,7 @@ impl StorageJob {
                     retention::compute_floor(store, &ring, &holder, clock.min(oldest_intent), delete_before)
                 };
                 JobResult::RetentionFloor(
-                    TransactionTable::oldest_logged_row(store).and_then(retention_floor),
+                    TransactionTable::oldest_logged_timestamp(store).and_then(retention_floor),
                 )
             }
             StorageJob::CountKeys { now, keys } => JobResult::Counted(store.recount_step(now, keys)),

@@ -146,7 +146,7 @@ impl Control {
         // The coordinator of a write may ask a fallback for a further hint when another replica times out.
         // Rows held as a fallback must not have been replayed and deleted by then, so their replay waits for
         // twice the request timeout.
-        let hints =
+        let replay_config =
             ReplayConfig { settle_delay: options.request_timeout * 2, ..ReplayConfig::new(node, actor) };
         let ring = Arc::new(Ring::empty());
         let bootstrap = options.bootstrap.take();
@@ -161,7 +161,7 @@ impl Control {
             peer_views: Vec::new(),
             peers: BTreeMap::new(),
             announced: (StoreHealth::of(&store), false),
-            hints: HintedHandoff::new(hints, Arc::clone(&ring), now),
+            hints: HintedHandoff::new(replay_config, Arc::clone(&ring), now),
             hint_targets: HintTargetSet::default(),
             repair: Repair::new(
                 RepairConfig::new(node, actor, actor),

@@ -120,9 +120,9 @@ impl Control {
         let rate = if is_in_transition { settings.streaming_rate } else { settings.repair_rate };
         self.with_repair(context, effects, |repair, now, clock, core_effects| {
             repair.set_limits(now, settings.repair_interval, rate);
-            repair.step(now, clock, core_effects);
+            repair.tick(now, clock, core_effects);
         });
-        context.now.mono + self.repair.next_step_delay()
+        context.now.mono + self.repair.next_tick_delay()
     }
 
     /// Handles an operator's request to run anti-entropy. If `slots` is given, every replica of those slots

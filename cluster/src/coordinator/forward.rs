@@ -35,8 +35,8 @@ const RETAINED_BYTES_MAX: usize = 64 << 10;
 /// at which the coordinator stops waiting, plus the maximum clock drift between members. With an earlier
 /// deadline, a primary that is merely busy could reject a request that the coordinator is still waiting for.
 pub(crate) fn deadline(env: &Environment, now: Now, rmw: &Rmw<'_>) -> UnixMillis {
-    let timeout_ms = u64::try_from(env.timers.forwards.delay.as_millis()).unwrap_or(u64::MAX);
-    let transfer_ms = rmw.value_len() as u64 / BYTES_PER_MS;
+    let timeout_ms = u64::try_from(env.timers.forwards.timeout.as_millis()).unwrap_or(u64::MAX);
+    let transfer_ms = rmw.payload_len() as u64 / BYTES_PER_MS;
     let wait_ms = timeout_ms.saturating_add(env.clock.drift_ms_max()).saturating_add(transfer_ms);
     UnixMillis(now.wall.0.saturating_add(wait_ms))
 }
@@ -65,7 +65,7 @@ pub(crate) struct ForwardOp {
     /// Whether the primary was informed that the RMW may fail over.
     pub(crate) may_fail_over: bool,
     /// Whether a previous primary may have applied the RMW.
-    may_be_applied: bool,
+    may_have_been_applied: bool,
     /// The write receipt in the primary's reply, which tells `WAIT` how many replicas have acknowledged the
     /// row.
     pub(crate) receipt: Option<Receipt>,
@@ -81,20 +81,29 @@ impl ForwardOp {
         (rmw, levels, replicas): (&Rmw<'_>, Levels, &Replicas),
         previous_attempt: PreviousAttempt,
     ) -> ForwardOp {
-        let is_retained = previous_attempt == PreviousAttempt::None && rmw.value_len() <= RETAINED_BYTES_MAX;
+        let is_retained =
+            previous_attempt == PreviousAttempt::None && rmw.payload_len() <= RETAINED_BYTES_MAX;
         let retained = is_retained.then(|| (RmwBuf::of(rmw), levels));
-        let may_be_applied = matches!(previous_attempt, PreviousAttempt::Unresponsive(_));
+        let may_have_been_applied = matches!(previous_attempt, PreviousAttempt::Unresponsive(_));
         // The next primary must be able to determine whether the RMW was applied, which requires a
         // compare-and-set.
         let may_fail_over = retained.as_ref().is_some_and(|(rmw, _)| rmw.may_fail_over())
             && levels.read.min(levels.write) >= Consistency::Quorum
             && replicas.has_live_majority();
-        ForwardOp { primary, needed, requested_at, retained, may_fail_over, may_be_applied, receipt: None }
+        ForwardOp {
+            primary,
+            needed,
+            requested_at,
+            retained,
+            may_fail_over,
+            may_have_been_applied,
+            receipt: None,
+        }
     }
 
     /// Fails the operation after the current primary has rejected it for `reason`.
     fn fail(&self, reason: Reason) -> Action {
-        if self.may_be_applied {
+        if self.may_have_been_applied {
             Action::time_out(self.needed, 0)
         } else {
             Action::fail(failure(reason, self.needed))

@@ -335,10 +335,15 @@ impl Coordinator {
     /// `tick` per [`IDLE_TICK`] then suffices.
     pub fn next_deadline(&self) -> Option<MonoMicros> {
         let env = &self.env;
-        [env.timers.next(), env.next_check(), env.transaction_state.next_deadline(), self.next_announcement()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            env.timers.next_due_at(),
+            env.next_check(),
+            env.transaction_state.next_deadline(),
+            self.next_announcement(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Whether the cluster has bootstrapped and this node knows its ring.

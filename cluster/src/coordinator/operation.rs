@@ -385,7 +385,7 @@ impl Coordinator {
             Action::Finish(outcome) => {
                 let receipt = self.issue_receipt(op, false);
                 if let Some(origin) = self.remove(shell, now, op) {
-                    self.end_group(shell, now, origin, outcome, receipt);
+                    self.report_group_outcomes(shell, now, origin, outcome, receipt);
                 }
             }
             Action::Background(outcome) => self.move_to_background(shell, now, op, outcome),
@@ -411,7 +411,7 @@ impl Coordinator {
         self.operations.in_background += 1;
         if let Some(outcome) = outcome {
             let receipt = self.issue_receipt(op, matches!(next, Action::Wait));
-            self.end_group(shell, now, origin, outcome, receipt);
+            self.report_group_outcomes(shell, now, origin, outcome, receipt);
         }
         self.execute_action(shell, now, op, next);
     }
@@ -428,7 +428,7 @@ impl Coordinator {
 
     /// Reports the outcomes of an operation and of the RMWs that joined it in a group commit. All of them get
     /// the same write `receipt`.
-    fn end_group(
+    fn report_group_outcomes(
         &mut self,
         shell: &mut dyn Shell,
         now: Now,

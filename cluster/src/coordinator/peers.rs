@@ -134,7 +134,8 @@ impl Environment {
     /// unresponsive.
     pub(crate) fn next_check(&self) -> Option<MonoMicros> {
         let earliest = self.check_after(CHECK_INTERVAL, LINKS_PER_INTERVAL);
-        let for_operations = self.timers.oldest().map(|started_at| earliest.max(started_at + CHECK_INTERVAL));
+        let for_operations =
+            self.timers.oldest_start_time().map(|started_at| earliest.max(started_at + CHECK_INTERVAL));
         let for_stalls = self.peers.has_pending_stall.then_some(earliest);
         // Keep checking while a peer is unresponsive, even if no operation is in flight.
         let unresponsive = (!self.peers.unresponsive.is_empty()).then(|| self.next_idle_check());
@@ -202,7 +203,7 @@ impl Environment {
 impl Coordinator {
     /// Reports that this worker now has a link to `peer`.
     pub fn peer_up(&mut self, shell: &mut dyn Shell, peer: NodeId) {
-        set_membership(&mut self.env.peers.linked, peer, true);
+        insert_or_remove(&mut self.env.peers.linked, peer, true);
         self.env.update_live();
         self.announce_epoch_to(shell, peer);
     }
@@ -211,7 +212,7 @@ impl Coordinator {
     /// outstanding replies are lost. When a link is replaced, this call must precede
     /// [`peer_up`](Coordinator::peer_up).
     pub fn peer_down(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
-        if set_membership(&mut self.env.peers.linked, peer, false) {
+        if insert_or_remove(&mut self.env.peers.linked, peer, false) {
             self.cancel_announcement(peer);
             self.on_peer_activity(peer);
             self.env.update_live();
@@ -223,8 +224,8 @@ impl Coordinator {
     /// Reports that data has arrived from `peer` on this worker's link. An unresponsive peer is used again.
     /// This is cheap enough to call whenever data arrives.
     pub fn on_peer_activity(&mut self, peer: NodeId) {
-        if set_membership(&mut self.env.peers.unresponsive, peer, false) {
-            set_membership(&mut self.env.peers.timed_out, peer, false);
+        if insert_or_remove(&mut self.env.peers.unresponsive, peer, false) {
+            insert_or_remove(&mut self.env.peers.timed_out, peer, false);
             self.env.update_live();
         }
     }
@@ -232,13 +233,13 @@ impl Coordinator {
     /// Reports that the failure detector suspects `peer`, which now counts as down even if it has a link.
     /// Operations in flight continue, and still count its replies.
     pub fn suspect(&mut self, peer: NodeId) {
-        set_membership(&mut self.env.peers.suspected, peer, true);
+        insert_or_remove(&mut self.env.peers.suspected, peer, true);
         self.env.update_live();
     }
 
     /// Reports that the failure detector considers `peer` alive again. Initially no peer is suspected.
     pub fn clear_suspicion(&mut self, peer: NodeId) {
-        if set_membership(&mut self.env.peers.suspected, peer, false) {
+        if insert_or_remove(&mut self.env.peers.suspected, peer, false) {
             self.env.update_live();
         }
     }
@@ -246,7 +247,7 @@ impl Coordinator {
     /// Sets whether the disk of `peer` is full. Such a peer is sent no writes that need space, and takes part
     /// in reads and deletions only if the quorum needs it.
     pub fn set_disk_full(&mut self, peer: NodeId, is_full: bool) {
-        set_membership(&mut self.env.peers.full, peer, is_full);
+        insert_or_remove(&mut self.env.peers.full, peer, is_full);
         self.env.update_live();
     }
 
@@ -334,7 +335,7 @@ impl Coordinator {
 }
 
 /// Inserts `node` into a sorted list, or removes it. Returns whether the list changed.
-fn set_membership(sorted: &mut Vec<NodeId>, node: NodeId, is_member: bool) -> bool {
+fn insert_or_remove(sorted: &mut Vec<NodeId>, node: NodeId, is_member: bool) -> bool {
     match sorted.binary_search(&node) {
         Ok(at) if !is_member => {
             sorted.remove(at);

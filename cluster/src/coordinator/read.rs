@@ -501,7 +501,7 @@ impl ReadRound {
     /// Whether the replicas whose replies satisfy `predicate` form a quorum.
     fn is_met(&self, predicate: impl Fn(&ReplicaReply) -> bool) -> bool {
         let mut mask = self.mask(predicate);
-        if self.replicas.has_possibly_stale() {
+        if self.replicas.has_stale_or_fallbacks() {
             mask = self.replicas.countable(mask, self.mask(ReplicaReply::has_no_rows));
         }
         self.quorum.is_met_with(mask)

@@ -144,11 +144,11 @@ impl Replicas {
     }
 
     /// Whether some replies do not count on their own in a read: those of stale owners and fallbacks.
-    pub(crate) fn has_possibly_stale(&self) -> bool {
-        self.possibly_stale() != 0
+    pub(crate) fn has_stale_or_fallbacks(&self) -> bool {
+        self.stale_or_fallbacks() != 0
     }
 
-    fn possibly_stale(&self) -> u8 {
+    fn stale_or_fallbacks(&self) -> u8 {
         self.stale | self.fallbacks
     }
 
@@ -168,7 +168,7 @@ impl Replicas {
     /// hint holder has replied or is in the mask `exempt`.
     pub(crate) fn countable(&self, replied: u8, exempt: u8) -> u8 {
         let required = self.live_owners() | self.hint_holders;
-        if required & !(replied | exempt) == 0 { replied } else { replied & !self.possibly_stale() }
+        if required & !(replied | exempt) == 0 { replied } else { replied & !self.stale_or_fallbacks() }
     }
 
     /// `indexes` in the order in which to contact them. Like [`fallbacks_last`](Replicas::fallbacks_last),

@@ -169,7 +169,7 @@ impl RmwOp {
             }
             self.fence_former_primary(cx);
         }
-        if self.acceptors.is_some() || !self.rmw.writes_own_cell() {
+        if self.acceptors.is_some() || !self.rmw.may_write_own_cell() {
             return self.begin_attempt(cx);
         }
         if !cx.shell.accepts_own_cells() {
@@ -186,7 +186,7 @@ impl RmwOp {
         // enough: at ALL, while hint holders may have newer rows, or after a failover.
         let must_read = || {
             let may_be_stale =
-                self.levels.read > Consistency::Quorum || self.with_hint_holders(cx).has_stale();
+                self.levels.read > Consistency::Quorum || self.replicas_with_hint_holders(cx).has_stale();
             may_be_stale || self.failed_over.is_some()
         };
         if self.acceptors.is_none() || self.newest_read.is_none() && must_read() {
@@ -232,7 +232,7 @@ impl RmwOp {
         let effect = self.apply(cx, record);
         let (row, reply) = match effect {
             Ok(RmwEffect { row: Some(row), reply, .. }) => (row, reply),
-            Ok(RmwEffect { reply, .. }) if acceptors.is_empty() => {
+            Ok(RmwEffect { reply, .. }) if acceptors.primary_decides_alone() => {
                 return Action::Finish(Outcome::Modified(reply));
             }
             _ => return self.start_quorum_read(cx),
@@ -275,7 +275,7 @@ impl RmwOp {
     fn needs_whole_key(&self, cx: &Context<'_>, record: &Record) -> bool {
         record.has_implicitly_deleted_rows(cx.now.wall)
             && matches!(cx.key.projection, Projection::Elements(_))
-            && self.rmw.as_rmw().value_len() > 0
+            && self.rmw.as_rmw().payload_len() > 0
     }
 
     /// Whether this worker was paused for so long that a node that forwarded this RMW, or another RMW of its
@@ -339,7 +339,7 @@ impl RmwOp {
     }
 
     /// The nodes to contact for a read, including hint holders.
-    fn with_hint_holders(&self, cx: &Context<'_>) -> Replicas {
+    fn replicas_with_hint_holders(&self, cx: &Context<'_>) -> Replicas {
         let mut replicas = self.replicas;
         cx.env.add_hint_holders(&mut replicas, cx.key, self.levels.quorum_mode);
         replicas
@@ -358,7 +358,7 @@ impl RmwOp {
         let mode = if needs_value { ReadMode::Record } else { ReadMode::Versions };
         let mut read = ReadRound::new(
             cx,
-            self.with_hint_holders(cx),
+            self.replicas_with_hint_holders(cx),
             (self.levels.read_level(), quorum),
             self.round,
             mode,
@@ -405,10 +405,10 @@ impl RmwOp {
         }
         let row = row.to_row(cx.key, version);
         let mut write = WriteRound::new(self.replicas, self.write_quorum(), self.round, version);
-        if self.rmw.writes_own_cell() {
+        if self.rmw.may_write_own_cell() {
             // The next update of this node's cell starts from the local copy, so that copy must be the
             // newest.
-            write.required_local = self.replicas.index_of(cx.env.config.node);
+            write.required_local_position = self.replicas.index_of(cx.env.config.node);
         }
         write.send(cx, &row);
         (self.phase, self.write_round) = (RmwPhase::Writing(effect.reply), Some(write));
@@ -500,17 +500,18 @@ impl RmwOp {
         }
         if let (Outcome::Failed(_), Some(_)) = (&outcome, &self.cas) {
             cx.shell.mark_in_doubt(cx.key, self.version);
-            if self.rmw.writes_own_cell() {
+            if self.rmw.may_write_own_cell() {
                 cx.env.rotate_writer_id();
             }
         }
         // Check for success before `outcome` is replaced by that of the group's first RMW. The group's row is
         // written even if that one RMW returns an error.
-        let is_done = matches!(outcome, Outcome::Modified(_));
+        let has_succeeded = matches!(outcome, Outcome::Modified(_));
         if !self.group.is_empty() {
             outcome = self.group.distribute_outcome(cx, &outcome);
         }
-        let awaits_acks = is_done && self.write_round.as_ref().is_some_and(|write| !write.has_all_replies());
+        let awaits_acks =
+            has_succeeded && self.write_round.as_ref().is_some_and(|write| !write.has_all_replies());
         if awaits_acks || self.is_storing_locally() {
             self.phase = RmwPhase::Background { is_overdue: !awaits_acks };
             return Action::Background(Some(outcome));

@@ -28,7 +28,7 @@ impl RmwBuf {
         if let Rmw::Add { delta } = *rmw {
             return RmwBuf::Add(delta);
         }
-        let mut encoded = Vec::with_capacity(FIELDS_BYTES + rmw.value_len());
+        let mut encoded = Vec::with_capacity(FIELDS_BYTES + rmw.payload_len());
         rmw.encode(&mut encoded);
         match rmw {
             Rmw::Collection { .. } => RmwBuf::Collection(encoded),
@@ -48,7 +48,7 @@ impl RmwBuf {
 
     /// Whether the RMW may write a cell that only this node writes, and that it therefore computes from its
     /// local record. Counters, siblings and lists have such cells.
-    pub(crate) fn writes_own_cell(&self) -> bool {
+    pub(crate) fn may_write_own_cell(&self) -> bool {
         !matches!(self, RmwBuf::Other(_))
     }
 

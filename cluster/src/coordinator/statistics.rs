@@ -70,10 +70,10 @@ pub struct Statistics {
     /// Interrupted transactions that this worker has recovered, with the decision to abort.
     pub recovered_aborts: u64,
     /// Writes with a causal context that left their key with so many siblings that the operator is warned.
-    pub siblings_many: u64,
+    pub writes_with_many_siblings: u64,
     /// Writes with a causal context that dropped all siblings of their key except the newest, because the
     /// siblings were too many or too large.
-    pub siblings_merged: u64,
+    pub writes_that_dropped_siblings: u64,
     /// The total number of siblings dropped by the writes that `writes_that_dropped_siblings` counts.
     pub siblings_dropped: u64,
     /// Read-modify-writes sent to the key's primary on another node.
@@ -93,7 +93,7 @@ pub struct Statistics {
     pub fenced_requests: u64,
     /// Hints that were requested at the end of a write, because a replica or its fallback had not
     /// acknowledged the row.
-    pub hints_late: u64,
+    pub hints_for_missing_acks: u64,
     /// Records that this node has delivered by hinted handoff.
     pub replayed: u64,
     /// Requests that this worker has served for peers, such as requests to store a row, to read a record or a
@@ -113,9 +113,9 @@ impl Statistics {
 
     pub(crate) fn count_sibling_alert(&mut self, sibling_alert: SiblingAlert) {
         match sibling_alert {
-            SiblingAlert::Many { .. } => self.siblings_many += 1,
-            SiblingAlert::Merged { dropped } => {
-                self.siblings_merged += 1;
+            SiblingAlert::Many { .. } => self.writes_with_many_siblings += 1,
+            SiblingAlert::OnlyNewestKept { dropped } => {
+                self.writes_that_dropped_siblings += 1;
                 self.siblings_dropped += dropped as u64;
             }
         }

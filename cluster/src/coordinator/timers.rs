@@ -45,26 +45,26 @@ pub(crate) struct Timers {
 /// The operations that share one `timeout`, in the order of their start times.
 #[derive(Debug)]
 pub(crate) struct Deadlines {
-    pub(crate) delay: Duration,
+    pub(crate) timeout: Duration,
     started: VecDeque<(MonoMicros, OpId)>,
 }
 
 impl Deadlines {
-    fn with_timeout(delay: Duration) -> Deadlines {
-        Deadlines { delay, started: VecDeque::new() }
+    fn with_timeout(timeout: Duration) -> Deadlines {
+        Deadlines { timeout, started: VecDeque::new() }
     }
 
     /// Starts the timeout of `op`, or of its next step if each step has its own timeout. Returns the
     /// deadline.
     pub(crate) fn start(&mut self, now: MonoMicros, op: OpId) -> MonoMicros {
         self.started.push_back((now, op));
-        now + self.delay
+        now + self.timeout
     }
 
     /// Sets another timer for `op`, whose deadline has been postponed to `deadline`.
     pub(crate) fn extend(&mut self, deadline: MonoMicros, op: OpId) {
-        let delay = u64::try_from(self.delay.as_micros()).unwrap_or(u64::MAX);
-        self.started.push_back((MonoMicros(deadline.0.saturating_sub(delay)), op));
+        let timeout = u64::try_from(self.timeout.as_micros()).unwrap_or(u64::MAX);
+        self.started.push_back((MonoMicros(deadline.0.saturating_sub(timeout)), op));
     }
 }
 
@@ -89,9 +89,9 @@ impl Timers {
         for (queue, delay, kind) in [
             (&mut self.hedges, Duration::ZERO, TimerKind::Slow),
             (&mut self.polls, POLL_INTERVAL, TimerKind::Slow),
-            (&mut self.requests.started, self.requests.delay, TimerKind::Deadline),
-            (&mut self.forwards.started, self.forwards.delay, TimerKind::Deadline),
-            (&mut self.scans.started, self.scans.delay, TimerKind::Deadline),
+            (&mut self.requests.started, self.requests.timeout, TimerKind::Deadline),
+            (&mut self.forwards.started, self.forwards.timeout, TimerKind::Deadline),
+            (&mut self.scans.started, self.scans.timeout, TimerKind::Deadline),
         ] {
             while let Some(&(at, op)) = queue.front() {
                 let is_active = is_in_flight(op);
@@ -108,16 +108,16 @@ impl Timers {
     }
 
     /// When the next timer is due. That timer may belong to an operation that has already ended.
-    pub(crate) fn next(&self) -> Option<MonoMicros> {
+    pub(crate) fn next_due_at(&self) -> Option<MonoMicros> {
         let hedges = self.hedges.front().map(|&(at, _)| at);
         let polls = self.polls.front().map(|&(at, _)| at + POLL_INTERVAL);
-        let deadlines = self.deadlines().filter_map(|queue| Some(queue.started.front()?.0 + queue.delay));
+        let deadlines = self.deadlines().filter_map(|queue| Some(queue.started.front()?.0 + queue.timeout));
         hedges.into_iter().chain(polls).chain(deadlines).min()
     }
 
     /// The start time of the oldest operation. As with [`Timers::next_due_at`], that operation may already
     /// have ended.
-    pub(crate) fn oldest(&self) -> Option<MonoMicros> {
+    pub(crate) fn oldest_start_time(&self) -> Option<MonoMicros> {
         self.deadlines().filter_map(|queue| Some(queue.started.front()?.0)).min()
     }
 
@@ -145,14 +145,20 @@ mod tests {
             timers.requests.start(MonoMicros(u64::from(index)), op(index));
         }
         timers.hedges.push_back((MonoMicros(50), op(3)));
-        assert_eq!((timers.next(), timers.oldest()), (Some(MonoMicros(50)), Some(MonoMicros(0))));
+        assert_eq!(
+            (timers.next_due_at(), timers.oldest_start_time()),
+            (Some(MonoMicros(50)), Some(MonoMicros(0)))
+        );
         let is_in_flight = |id: OpId| id.index != 1;
         assert_eq!(timers.pop_due(MonoMicros(49), is_in_flight), None);
         assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(3), TimerKind::Slow)));
         assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(0), TimerKind::Deadline)));
         assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(2), TimerKind::Deadline)));
         assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), None);
-        assert_eq!((timers.next(), timers.oldest()), (Some(MonoMicros(103)), Some(MonoMicros(3))));
+        assert_eq!(
+            (timers.next_due_at(), timers.oldest_start_time()),
+            (Some(MonoMicros(103)), Some(MonoMicros(3)))
+        );
     }
 
     #[test]
@@ -160,6 +166,6 @@ mod tests {
         let mut timers = timers();
         timers.scans.start(MonoMicros(1_000), op(0));
         assert_eq!(timers.pop_due(MonoMicros(1), |_| false), None);
-        assert_eq!((timers.next(), timers.oldest()), (None, None));
+        assert_eq!((timers.next_due_at(), timers.oldest_start_time()), (None, None));
     }
 }

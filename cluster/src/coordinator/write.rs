@@ -74,7 +74,8 @@ impl Coordinator {
         let mut round = WriteRound::new(replicas, quorum, 0, version);
         round.send(cx, &row);
         let retained = Some(RetainedValue { value: value.map(|value| cx.shell.retain_value(value)), expiry });
-        let mut write = WriteOp { round, is_finished: false, retained, is_resent: false, sent_at: now.mono };
+        let mut write =
+            WriteOp { round, has_reported_outcome: false, retained, is_resent: false, sent_at: now.mono };
         let action = write.advance(cx);
         let deadline = self.env.timers.requests.start(now.mono, op);
         self.operations.insert(op, key, origin, deadline, AnyOperation::Write(write));
@@ -87,7 +88,7 @@ impl Coordinator {
 #[derive(Debug)]
 pub(crate) struct WriteOp {
     round: WriteRound,
-    is_finished: bool,
+    has_reported_outcome: bool,
     /// The value and expiry, retained while the row may have to be resent.
     retained: Option<RetainedValue>,
     is_resent: bool,
@@ -107,7 +108,7 @@ impl WriteOp {
     }
 
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.is_finished {
+        if self.has_reported_outcome {
             return if self.round.has_all_replies() { Action::Remove } else { Action::Wait };
         }
         match self.round.status() {
@@ -116,7 +117,7 @@ impl WriteOp {
             QuorumStatus::Met => match self.retained.take().filter(|_| self.must_resend()) {
                 Some(retained) => self.resend(cx, retained),
                 None => {
-                    self.is_finished = true;
+                    self.has_reported_outcome = true;
                     Action::Background(Some(Outcome::Written(self.round.version)))
                 }
             },
@@ -156,7 +157,7 @@ impl Operation for WriteOp {
     }
 
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        if self.is_finished { Action::Remove } else { self.round.give_up() }
+        if self.has_reported_outcome { Action::Remove } else { self.round.give_up() }
     }
 
     fn advance_background(&mut self, cx: &mut Context<'_>) -> Action {
@@ -179,9 +180,9 @@ pub(crate) struct WriteRound {
     pub(crate) version: Version,
     /// If set, the write succeeds only once this node has stored the row, however many other replicas have
     /// acknowledged it. The value is this node's position.
-    pub(crate) required_local: Option<usize>,
+    pub(crate) required_local_position: Option<usize>,
     /// The mask of the replicas that rejected the row because their disks are full.
-    full: u8,
+    disk_full_mask: u8,
     superseded: Superseded,
 }
 
@@ -203,8 +204,8 @@ impl WriteRound {
             quorum,
             round,
             version,
-            required_local: None,
-            full: 0,
+            required_local_position: None,
+            disk_full_mask: 0,
             superseded: Superseded::No,
         }
     }
@@ -265,7 +266,7 @@ impl WriteRound {
                 self.superseded = self.superseded.max(superseded);
             }
             Content::Failed(reason) => {
-                self.full |= if matches!(reason, Reason::DiskFull { .. }) { bit(index) } else { 0 };
+                self.disk_full_mask |= if matches!(reason, Reason::DiskFull { .. }) { bit(index) } else { 0 };
                 self.quorum.fail(index);
             }
             Content::PeerLost => self.quorum.fail(index),
@@ -274,7 +275,7 @@ impl WriteRound {
     }
 
     pub(crate) fn status(&self) -> QuorumStatus {
-        match (self.quorum.status(), self.required_local) {
+        match (self.quorum.status(), self.required_local_position) {
             (_, Some(index)) if self.quorum.has_failed(index) => QuorumStatus::Lost,
             (QuorumStatus::Met, Some(index)) if !self.quorum.has_acked(index) => QuorumStatus::Pending,
             (status, _) => status,
@@ -289,7 +290,7 @@ impl WriteRound {
     /// Whether the write requires this node to store the row, and the local store has not reported the result
     /// yet.
     pub(crate) fn is_storing_locally(&self) -> bool {
-        self.required_local.is_some_and(|index| self.quorum.pending() & bit(index) != 0)
+        self.required_local_position.is_some_and(|index| self.quorum.pending() & bit(index) != 0)
     }
 
     /// Ends the round: for every replica that may lack the row and has no hint yet, stores a hint on a node
@@ -314,7 +315,7 @@ impl WriteRound {
                 || replicas.iter().filter(move |&(index, _)| quorum.has_acked(index)).map(|(_, node)| node);
             let mut holders = acked().filter(|&node| node == local_node).chain(acked());
             if holders.any(|holder| cx.store_hint_on(holder, replicas.owner(index), self.version)) {
-                cx.env.statistics.hints_late += 1;
+                cx.env.statistics.hints_for_missing_acks += 1;
             } else {
                 cx.shell.drop_hint(cx.key, self.version);
             }
@@ -327,7 +328,9 @@ impl WriteRound {
         // If every replica has rejected the row, the write has had no effect, unless this node is required to
         // store it. The row may then belong to this node's own counter or sibling cell, and the local store
         // writes such a row once space is free. The outcome is therefore unknown in that case.
-        if self.required_local.is_none() && self.full.count_ones() as usize == self.replicas.len() {
+        if self.required_local_position.is_none()
+            && self.disk_full_mask.count_ones() as usize == self.replicas.len()
+        {
             return Action::fail(Failure::DiskFull { needed, with_space: 0 });
         }
         // A quorum may have the row while the required acknowledgment of this node is missing. Cap the count,

@@ -123,7 +123,7 @@ fn volatile_policies_never_evict_keys_without_an_expiry() {
 }
 
 #[test]
-fn under_noeviction_a_node_is_full_until_keys_expire_or_the_limit_is_removed() {
+fn under_noeviction_a_node_is_over_the_limit_until_keys_expire_or_the_limit_is_removed() {
     let mut node = Node::new("noeviction");
     node.set(0..9_800, None);
     assert!(!node.run().is_over_limit);

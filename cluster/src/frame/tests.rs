@@ -121,7 +121,7 @@ fn smaller_messages_can_be_opened_alongside_the_largest() {
 
 #[test]
 fn a_peer_cannot_open_more_than_the_link_allows() {
-    let chunk = |stream: u32, total: usize| {
+    let first_chunk = |stream: u32, total: usize| {
         let mut bytes = Vec::new();
         write_chunk_header(1, Hlc(0), stream, 0, total, &mut bytes);
         bytes.resize(FRAME_HEADER_BYTES + FRAME_BYTES_MAX, 0);
@@ -129,33 +129,33 @@ fn a_peer_cannot_open_more_than_the_link_allows() {
     };
     let mut reassembler = Reassembler::new(SMALL_LIMITS);
     for stream in 0..3 {
-        assert!(reassembler.next(&chunk(stream, 300_000)).unwrap().message.is_none());
+        assert!(reassembler.next(&first_chunk(stream, 300_000)).unwrap().message.is_none());
     }
-    assert_eq!(reassembler.next(&chunk(3, 300_000)), Err(FrameError::OpenLimitExceeded));
+    assert_eq!(reassembler.next(&first_chunk(3, 300_000)), Err(FrameError::OpenLimitExceeded));
     let mut reassembler = Reassembler::new(SMALL_LIMITS);
-    reassembler.next(&chunk(0, 2_000_000)).unwrap();
-    reassembler.next(&chunk(1, 900_000)).unwrap();
-    assert_eq!(reassembler.next(&chunk(2, 300_000)), Err(FrameError::OpenLimitExceeded));
+    reassembler.next(&first_chunk(0, 2_000_000)).unwrap();
+    reassembler.next(&first_chunk(1, 900_000)).unwrap();
+    assert_eq!(reassembler.next(&first_chunk(2, 300_000)), Err(FrameError::OpenLimitExceeded));
     assert!(
         buffered_bytes(&reassembler) <= 2 * FRAME_BYTES_MAX,
         "memory is proportional to the bytes received"
     );
-    assert!(Reassembler::new(SMALL_LIMITS).next(&chunk(0, 2_000_001)).is_err());
+    assert!(Reassembler::new(SMALL_LIMITS).next(&first_chunk(0, 2_000_001)).is_err());
 }
 
 #[test]
 fn malformed_chunks_are_rejected() {
     let (mut writer, mut outbox) = (FrameWriter::default(), Vec::new());
     write(&mut writer, 1, Hlc(0), &pattern(600_000), &mut outbox);
-    let frame = FRAME_HEADER_BYTES + FRAME_BYTES_MAX;
+    let frame_bytes = FRAME_HEADER_BYTES + FRAME_BYTES_MAX;
     let assert_rejected = |bytes: &[u8]| assert!(read_all(SMALL_LIMITS, bytes, &[bytes.len()]).is_err());
-    assert_rejected(&outbox[frame..]);
-    assert_rejected(&[&outbox[..frame], &outbox[..frame]].concat());
+    assert_rejected(&outbox[frame_bytes..]);
+    assert_rejected(&[&outbox[..frame_bytes], &outbox[..frame_bytes]].concat());
     let mut other_kind = outbox.clone();
-    other_kind[frame + 4] = 2;
+    other_kind[frame_bytes + 4] = 2;
     assert_rejected(&other_kind);
     let mut ends_early = outbox.clone();
-    ends_early[frame + 5] |= LAST;
+    ends_early[frame_bytes + 5] |= LAST;
     assert_rejected(&ends_early);
     let mut unknown_flag = outbox.clone();
     unknown_flag[5] |= 8;

@@ -193,17 +193,17 @@ impl NodeState {
             is_incomplete: read(entries, kind::IS_INCOMPLETE, read_flag)?,
             client_addr: read(entries, kind::CLIENT_ADDR, Endpoint::decode)?,
             peer_addr: read(entries, kind::PEER_ADDR, Endpoint::decode)?,
-            rack: read(entries, kind::RACK, rack)?,
+            rack: read(entries, kind::RACK, read_rack)?,
             weight: read(entries, kind::WEIGHT, Reader::u32)?,
             topology: read(entries, kind::TOPOLOGY, read_fingerprint)?,
             build: read(entries, kind::BUILD, read_label)?,
             load: read(entries, kind::LOAD, Reader::u64)?,
-            oldest_hint: read(entries, kind::OLDEST_HINT, oldest_hint)?,
+            oldest_hint: read(entries, kind::OLDEST_HINT, read_oldest_hint)?,
             // Older versions of Gyre do not publish this entry.
             hint_targets: hint_targets(entries).unwrap_or_default(),
-            retention_floor: read(entries, kind::RETENTION_FLOOR, retention_floor).flatten(),
+            retention_floor: read(entries, kind::RETENTION_FLOOR, read_retention_floor).flatten(),
             expiry_votes: read(entries, kind::EXPIRY_VOTES, read_expiry_votes).unwrap_or_default(),
-            progress: read(entries, kind::PROGRESS, progress)?,
+            progress: read(entries, kind::PROGRESS, read_progress)?,
         })
     }
 }
@@ -215,7 +215,10 @@ pub(super) fn is_stopping(entries: &GossipEntries) -> bool {
 
 /// The node's announced store health, or healthy if none has arrived.
 pub(super) fn store_health(entries: &GossipEntries) -> StoreHealth {
-    entries.value(kind::STORE).and_then(|value| store(&mut Reader::new(value)).ok()).unwrap_or_default()
+    entries
+        .value(kind::STORE)
+        .and_then(|value| read_store_health(&mut Reader::new(value)).ok())
+        .unwrap_or_default()
 }
 
 /// The peers for which the node holds hints, or `None` if that entry has not arrived.
@@ -248,18 +251,18 @@ pub(super) fn validate(entry: &GossipEntry) -> Result<(), Malformed> {
     match entry.kind {
         kind::IS_STOPPING => read_flag(&mut reader).map(|_| ())?,
         kind::CLIENT_ADDR | kind::PEER_ADDR => Endpoint::decode(&mut reader).map(|_| ())?,
-        kind::RACK => rack(&mut reader).map(|_| ())?,
+        kind::RACK => read_rack(&mut reader).map(|_| ())?,
         kind::WEIGHT => reader.u32().map(|_| ())?,
         kind::TOPOLOGY => read_fingerprint(&mut reader).map(|_| ())?,
         kind::BUILD => read_label(&mut reader).map(|_| ())?,
         kind::LOAD => reader.u64().map(|_| ())?,
-        kind::OLDEST_HINT => oldest_hint(&mut reader).map(|_| ())?,
-        kind::RETENTION_FLOOR => retention_floor(&mut reader).map(|_| ())?,
-        kind::STORE => store(&mut reader).map(|_| ())?,
+        kind::OLDEST_HINT => read_oldest_hint(&mut reader).map(|_| ())?,
+        kind::RETENTION_FLOOR => read_retention_floor(&mut reader).map(|_| ())?,
+        kind::STORE => read_store_health(&mut reader).map(|_| ())?,
         kind::IS_INCOMPLETE => read_flag(&mut reader).map(|_| ())?,
         kind::EXPIRY_VOTES => read_expiry_votes(&mut reader).map(|_| ())?,
         kind::HINT_TARGETS => HintTargetSet::decode(&mut reader).map(|_| ())?,
-        kind::PROGRESS => progress(&mut reader).map(|_| ())?,
+        kind::PROGRESS => read_progress(&mut reader).map(|_| ())?,
         _ => return Ok(()),
     }
     reader.end()
@@ -273,7 +276,7 @@ fn read_flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
     }
 }
 
-fn store(reader: &mut Reader<'_>) -> Result<StoreHealth, Malformed> {
+fn read_store_health(reader: &mut Reader<'_>) -> Result<StoreHealth, Malformed> {
     match reader.u8()? {
         0 => Ok(StoreHealth::Healthy),
         1 => Ok(StoreHealth::Full),
@@ -286,7 +289,7 @@ fn read_label(reader: &mut Reader<'_>) -> Result<String, Malformed> {
     reader.text(LABEL_BYTES_MAX)
 }
 
-fn rack(reader: &mut Reader<'_>) -> Result<Option<String>, Malformed> {
+fn read_rack(reader: &mut Reader<'_>) -> Result<Option<String>, Malformed> {
     reader.option(read_label)
 }
 
@@ -294,7 +297,7 @@ fn read_fingerprint(reader: &mut Reader<'_>) -> Result<TopologyFingerprint, Malf
     Ok(TopologyFingerprint { epoch: reader.u64()?, digest: reader.u64()? })
 }
 
-fn oldest_hint(reader: &mut Reader<'_>) -> Result<Option<UnixMillis>, Malformed> {
+fn read_oldest_hint(reader: &mut Reader<'_>) -> Result<Option<UnixMillis>, Malformed> {
     reader.option(|reader| reader.u64().map(UnixMillis))
 }
 
@@ -308,7 +311,7 @@ fn read_expiry_votes(reader: &mut Reader<'_>) -> Result<Vec<ExpiryVote>, Malform
 /// as they change: the percentage, and the fields that other nodes wait for (completion, epoch and fence).
 const PROGRESS_COUNTERS_OFFSET: usize = 18;
 
-fn progress(reader: &mut Reader<'_>) -> Result<TransitionProgress, Malformed> {
+fn read_progress(reader: &mut Reader<'_>) -> Result<TransitionProgress, Malformed> {
     let (is_complete, percent) = (reader.bool()?, reader.u8()?);
     let (epoch, fence) = (reader.u64()?, Some(Hlc(reader.u64()?)).filter(|fence| fence.0 > 0));
     let (units_done, units_total) = (reader.u32()?, reader.u32()?);
@@ -327,6 +330,6 @@ fn progress(reader: &mut Reader<'_>) -> Result<TransitionProgress, Malformed> {
     }
 }
 
-fn retention_floor(reader: &mut Reader<'_>) -> Result<Option<Hlc>, Malformed> {
+fn read_retention_floor(reader: &mut Reader<'_>) -> Result<Option<Hlc>, Malformed> {
     reader.option(|reader| reader.u64().map(Hlc))
 }

@@ -37,7 +37,7 @@ pub(super) struct Peer {
     arrivals: ArrivalWindow,
     pub(super) liveness: Liveness,
     /// Whether the member has reported that its disk is full.
-    is_full: bool,
+    is_disk_full: bool,
     /// The nodes for which the member holds hints.
     hint_targets: HintTargetSet,
     /// Whether another node has relayed a new heartbeat of this member while the member was not up. A second
@@ -54,7 +54,7 @@ impl Peer {
             entries: GossipEntries::default(),
             arrivals: ArrivalWindow::new(MonoMicros(0), 0),
             liveness: Liveness::Unknown,
-            is_full: false,
+            is_disk_full: false,
             hint_targets: HintTargetSet::default(),
             has_relayed_heartbeat: false,
         }
@@ -134,8 +134,8 @@ impl Peer {
 
     /// If the member's disk-full state has changed, returns whether it now has free space.
     pub(super) fn poll_disk_space(&mut self) -> Option<bool> {
-        let is_full = node_state::store_health(&self.entries) == StoreHealth::Full;
-        (std::mem::replace(&mut self.is_full, is_full) != is_full).then_some(!is_full)
+        let is_disk_full = node_state::store_health(&self.entries) == StoreHealth::Full;
+        (std::mem::replace(&mut self.is_disk_full, is_disk_full) != is_disk_full).then_some(!is_disk_full)
     }
 
     /// If the member's hint targets have changed, returns the new set.

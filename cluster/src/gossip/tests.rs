@@ -125,16 +125,17 @@ fn exchange(
     to: usize,
     now: MonoMicros,
 ) -> (Vec<GossipEffect>, Vec<GossipEffect>) {
-    let (a, b) = (id_of(&nodes[from]), id_of(&nodes[to]));
+    let (initiator, responder) = (id_of(&nodes[from]), id_of(&nodes[to]));
     let syn = nodes[from].build_syn();
-    let (ack, mut effects_b) = deliver(&mut nodes[to], a, &syn, now);
-    let (ack2, effects_a) = deliver(&mut nodes[from], b, &ack.expect("a SYN gets an ACK"), now);
+    let (ack, mut responder_effects) = deliver(&mut nodes[to], initiator, &syn, now);
+    let (ack2, initiator_effects) =
+        deliver(&mut nodes[from], responder, &ack.expect("a SYN gets an ACK"), now);
     if let Some(ack2) = ack2 {
-        let (response, more) = deliver(&mut nodes[to], a, &ack2, now);
+        let (response, more) = deliver(&mut nodes[to], initiator, &ack2, now);
         assert_eq!(response, None);
-        effects_b.extend(more);
+        responder_effects.extend(more);
     }
-    (effects_a, effects_b)
+    (initiator_effects, responder_effects)
 }
 
 /// Sends one heartbeat per second from `nodes[from]` to `nodes[to]`, and to no other node, from `from_ms`
@@ -172,9 +173,9 @@ fn one_exchange_makes_two_nodes_mark_each_other_up() {
     let mut nodes = nodes(2);
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Unknown);
     assert_eq!(nodes[0].phi(id(2), START), None);
-    let (effects_a, effects_b) = exchange(&mut nodes, 0, 1, START);
+    let (node_1_effects, peer_effects) = exchange(&mut nodes, 0, 1, START);
     assert_eq!(
-        (effects_a, effects_b),
+        (node_1_effects, peer_effects),
         (vec![GossipEffect::Up { peer: id(2) }], vec![GossipEffect::Up { peer: id(1) }])
     );
     for (observer, observed) in [(0, 1), (1, 0)] {
@@ -246,8 +247,8 @@ fn a_silent_peer_is_marked_down_and_its_next_heartbeat_marks_it_up() {
     assert!(phi > 8.0 && phi < 8.6, "{phi}");
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Down);
     nodes[1].tick(at(160_000), &mut Vec::new());
-    let (_, effects_a) = exchange(&mut nodes, 1, 0, at(160_000));
-    assert_eq!(effects_a, [GossipEffect::Up { peer: id(2) }]);
+    let (_, node_1_effects) = exchange(&mut nodes, 1, 0, at(160_000));
+    assert_eq!(node_1_effects, [GossipEffect::Up { peer: id(2) }]);
     // The outage is not included in the mean gap, so the next silence is detected just as quickly.
     let down_effects = tick_in_isolation(&mut nodes[0], 161_000, 200_000);
     assert!(matches!(down_effects[..], [(179_000, GossipEffect::Down { .. })]), "{down_effects:?}");
@@ -259,8 +260,8 @@ fn a_relayed_heartbeat_of_a_dead_node_does_not_mark_it_up() {
     send_heartbeats(&mut nodes, 2, 1, 0, 20_000);
     // Node 3 is now dead. Node 2 keeps relaying its last heartbeat to node 1.
     for ms in (21_000..60_000).step_by(1_000) {
-        let (_, effects_a) = exchange(&mut nodes, 1, 0, at(ms));
-        assert!(!effects_a.contains(&GossipEffect::Up { peer: id(3) }));
+        let (_, node_1_effects) = exchange(&mut nodes, 1, 0, at(ms));
+        assert!(!node_1_effects.contains(&GossipEffect::Up { peer: id(3) }));
         tick_in_isolation(&mut nodes[0], ms, ms);
         tick_in_isolation(&mut nodes[1], ms, ms);
     }
@@ -274,8 +275,8 @@ fn a_second_relayed_heartbeat_marks_a_node_up() {
     exchange(&mut nodes, 1, 0, at(5_000));
     assert_eq!(nodes[0].liveness(id(3)), Liveness::Unknown);
     send_heartbeats(&mut nodes, 2, 1, 6_000, 6_000);
-    let (_, effects_a) = exchange(&mut nodes, 1, 0, at(6_000));
-    assert_eq!(effects_a, [GossipEffect::Up { peer: id(3) }]);
+    let (_, node_1_effects) = exchange(&mut nodes, 1, 0, at(6_000));
+    assert_eq!(node_1_effects, [GossipEffect::Up { peer: id(3) }]);
 }
 
 #[test]
@@ -387,12 +388,12 @@ fn a_node_that_announces_shutdown_is_down_until_it_restarts() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 1, 0, START);
     nodes[1].set_node_state(START, NodeState { is_stopping: true, ..node_state(2) });
-    let (_, effects_a) = exchange(&mut nodes, 1, 0, START);
-    assert_eq!(effects_a, [GossipEffect::Down { peer: id(2), cause: DownCause::Stopping }]);
+    let (_, node_1_effects) = exchange(&mut nodes, 1, 0, START);
+    assert_eq!(node_1_effects, [GossipEffect::Down { peer: id(2), cause: DownCause::Stopping }]);
     assert_eq!(send_heartbeats(&mut nodes, 1, 0, 1_000, 10_000), [], "later heartbeats do not mark it up");
     nodes[1] = node(2, 2, &topology(1..=2), at(11_000));
-    let (_, effects_a) = exchange(&mut nodes, 1, 0, at(11_000));
-    assert_eq!(effects_a, [GossipEffect::Up { peer: id(2) }]);
+    let (_, node_1_effects) = exchange(&mut nodes, 1, 0, at(11_000));
+    assert_eq!(node_1_effects, [GossipEffect::Up { peer: id(2) }]);
 }
 
 #[test]
@@ -426,8 +427,8 @@ fn a_node_with_a_full_disk_stays_up_and_is_reported_as_full() {
     exchange(&mut nodes, 1, 0, START);
     for (store, has_free_space) in [(StoreHealth::Full, false), (StoreHealth::Healthy, true)] {
         nodes[1].set_node_state(START, NodeState { store, ..node_state(2) });
-        let (_, effects_a) = exchange(&mut nodes, 1, 0, START);
-        assert_eq!(effects_a, [GossipEffect::DiskSpace { peer: id(2), has_free_space }]);
+        let (_, node_1_effects) = exchange(&mut nodes, 1, 0, START);
+        assert_eq!(node_1_effects, [GossipEffect::DiskSpace { peer: id(2), has_free_space }]);
         assert_eq!(nodes[0].liveness(id(2)), Liveness::Up);
         assert_eq!(exchange(&mut nodes, 1, 0, START).1, [], "the change is reported only once");
     }
@@ -441,9 +442,9 @@ fn the_topology_is_sent_to_peers_whose_topology_differs_and_is_not_newer() {
     newer.plan.epoch += 1;
     nodes[0].set_topology(START, &newer);
     // Node 1 sends its topology to peers that are behind, whichever side starts the exchange.
-    let (effects_a, effects_b) = exchange(&mut nodes, 0, 1, START);
-    assert!(effects_a.contains(&GossipEffect::SendTopology { to: id(2) }));
-    assert!(!effects_b.iter().any(|effect| matches!(effect, GossipEffect::SendTopology { .. })));
+    let (node_1_effects, peer_effects) = exchange(&mut nodes, 0, 1, START);
+    assert!(node_1_effects.contains(&GossipEffect::SendTopology { to: id(2) }));
+    assert!(!peer_effects.iter().any(|effect| matches!(effect, GossipEffect::SendTopology { .. })));
     // In one round, the topology is sent to at most three peers, and at most once to each.
     for peer in 1..6 {
         exchange(&mut nodes, peer, 0, START);
@@ -451,12 +452,12 @@ fn the_topology_is_sent_to_peers_whose_topology_differs_and_is_not_newer() {
     }
     assert_eq!(nodes[0].topology_recipients, [id(2), id(3), id(4)]);
     tick(&mut nodes, 0, START);
-    let (_, effects_a) = exchange(&mut nodes, 5, 0, START);
-    assert_eq!(effects_a, [GossipEffect::SendTopology { to: id(6) }]);
+    let (_, node_1_effects) = exchange(&mut nodes, 5, 0, START);
+    assert_eq!(node_1_effects, [GossipEffect::SendTopology { to: id(6) }]);
     nodes[5].set_topology(START, &newer);
     tick(&mut nodes, 0, at(1_000));
-    let (effects_b, effects_a) = exchange(&mut nodes, 5, 0, at(1_000));
-    assert_eq!((effects_a, effects_b), (vec![], vec![]));
+    let (peer_effects, node_1_effects) = exchange(&mut nodes, 5, 0, at(1_000));
+    assert_eq!((node_1_effects, peer_effects), (vec![], vec![]));
     assert_eq!(
         nodes[0].peer(id(6), START).unwrap().node_state.unwrap().topology,
         TopologyFingerprint { epoch: 2, digest: newer.digest() }
@@ -469,9 +470,9 @@ fn different_topologies_of_one_epoch_are_sent_both_ways() {
     let mut other = topology(1..=2);
     other.raise_flush_version(0, gyre_storage::Version { hlc: gyre_storage::Hlc(1), node: 1 });
     nodes[1].set_topology(START, &other);
-    let (effects_a, effects_b) = exchange(&mut nodes, 0, 1, START);
-    assert!(effects_a.contains(&GossipEffect::SendTopology { to: id(2) }));
-    assert!(effects_b.contains(&GossipEffect::SendTopology { to: id(1) }));
+    let (node_1_effects, peer_effects) = exchange(&mut nodes, 0, 1, START);
+    assert!(node_1_effects.contains(&GossipEffect::SendTopology { to: id(2) }));
+    assert!(peer_effects.contains(&GossipEffect::SendTopology { to: id(1) }));
 }
 
 #[test]
@@ -537,7 +538,7 @@ fn a_round_contacts_three_live_peers_and_sometimes_a_down_peer() {
 }
 
 #[test]
-fn down_peers_fill_the_fan_out_if_none_is_up() {
+fn a_round_contacts_three_down_peers_if_none_is_up() {
     let mut nodes = nodes(12);
     assert_eq!(tick(&mut nodes, 0, START).0.len(), 3);
 }

@@ -149,11 +149,13 @@ fn the_alternate_secret_is_accepted_unless_it_is_empty() {
 
 #[test]
 fn both_sides_learn_why_they_cannot_be_peers() {
-    let assert_rejected =
-        |other: NodeIdentity, ours: NodeIdentity, error: HandshakeError, mirrored: HandshakeError| {
-            let (dialer_side, acceptor_side) = run((&ours, &secret("s")), (&other, &secret("s")), 100);
-            assert_eq!((dialer_side, acceptor_side), (Err(error), Err(mirrored)));
-        };
+    let assert_rejected = |other: NodeIdentity,
+                           ours: NodeIdentity,
+                           dialer_error: HandshakeError,
+                           acceptor_error: HandshakeError| {
+        let (dialer_side, acceptor_side) = run((&ours, &secret("s")), (&other, &secret("s")), 100);
+        assert_eq!((dialer_side, acceptor_side), (Err(dialer_error), Err(acceptor_error)));
+    };
     let name = |ours: &str, theirs: &str| HandshakeError::OtherClusterName {
         ours: ours.into(),
         theirs: theirs.into(),
@@ -241,7 +243,7 @@ fn a_proof_cannot_be_reflected() {
 }
 
 #[test]
-fn altering_any_byte_of_hello_invalidates_the_proof() {
+fn altering_any_payload_byte_of_hello_fails_the_handshake() {
     let (node_one, node_two, shared_secret) = (identity(1), identity(2), secret("s"));
     let mut hello = Vec::new();
     let _ = Handshake::dial(&node_one, 1, &shared_secret, [1; 32], &mut hello);

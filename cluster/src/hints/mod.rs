@@ -53,7 +53,7 @@ pub const HINT_WINDOW_DEFAULT: Duration = Duration::from_secs(3 * 3600);
 /// Hints read per page.
 const PAGE_HINTS: usize = 256;
 /// Hints deleted per batch.
-const DROP_BATCH: usize = 64;
+const DELETE_BATCH_HINTS: usize = 64;
 /// The token bucket's capacity is `rate / BURST_DIVISOR` keys, which limits the burst after a pause.
 const BURST_DIVISOR: u64 = 10;
 /// Hints examined per step of an *expiry pass*, a scan that deletes obsolete hints
@@ -409,7 +409,7 @@ impl HintedHandoff {
             });
         }
         for (&node, target) in &mut self.targets {
-            target.request_deletion(node, DROP_BATCH, effects);
+            target.request_deletion(node, DELETE_BATCH_HINTS, effects);
         }
     }
 

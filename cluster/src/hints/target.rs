@@ -45,7 +45,7 @@ pub(super) struct Target {
     /// Acknowledged hints that have yet to be deleted.
     acknowledged: Vec<DeliveredHint>,
     /// Whether a batch of acknowledged hints is being deleted.
-    is_dropping: bool,
+    is_deleting: bool,
     paused_until: MonoMicros,
     failures: u32,
     replayed: u64,
@@ -68,7 +68,7 @@ impl Target {
             in_flight: 0,
             tokens: 0,
             acknowledged: Vec::new(),
-            is_dropping: false,
+            is_deleting: false,
             paused_until: started_at,
             failures: 0,
             replayed: 0,
@@ -105,7 +105,7 @@ impl Target {
 
     /// Whether work for this target is pending or in progress.
     pub(super) fn is_busy(&self) -> bool {
-        self.in_flight > 0 || self.is_reading || self.is_dropping || (self.is_up && self.keys > 0)
+        self.in_flight > 0 || self.is_reading || self.is_deleting || (self.is_up && self.keys > 0)
     }
 
     /// Marks the target up. This does not reset the backoff, so a flapping link counts as repeated failures.
@@ -171,7 +171,7 @@ impl Target {
         effects: &mut Vec<ReplayEffect>,
     ) {
         let is_page_done = self.queue.is_empty() && self.in_flight == 0 && self.acknowledged.is_empty();
-        if self.keys == 0 || !self.is_ready(now) || !is_page_done || self.is_reading || self.is_dropping {
+        if self.keys == 0 || !self.is_ready(now) || !is_page_done || self.is_reading || self.is_deleting {
             return;
         }
         self.is_reading = true;
@@ -233,18 +233,18 @@ impl Target {
         effects: &mut Vec<ReplayEffect>,
     ) {
         let is_page_done = self.queue.is_empty() && self.in_flight == 0;
-        if self.is_dropping
+        if self.is_deleting
             || self.acknowledged.is_empty()
             || (self.acknowledged.len() < batch_size && !is_page_done)
         {
             return;
         }
-        self.is_dropping = true;
+        self.is_deleting = true;
         effects.push(ReplayEffect::Drop { target: node, replayed: std::mem::take(&mut self.acknowledged) });
     }
 
     pub(super) fn on_dropped(&mut self) {
-        self.is_dropping = false;
+        self.is_deleting = false;
     }
 
     /// Backs off after a failure. The page is then read again, without the hints that were acknowledged.

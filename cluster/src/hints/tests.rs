@@ -194,7 +194,7 @@ fn a_hint_stays_until_the_target_has_acknowledged() {
 }
 
 #[test]
-fn a_row_missed_during_its_replay_is_replayed_again() {
+fn a_key_is_replayed_again_if_the_target_misses_a_newer_row_during_the_replay() {
     let mut world = World::new(5);
     world.write("a", 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));

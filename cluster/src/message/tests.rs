@@ -53,14 +53,14 @@ fn record() -> impl Strategy<Value = Record> {
                 cell: Cell::Siblings { actor },
                 version,
                 expiry: None,
-                body: Body::Siblings { base, set: &set(actor, &value) },
+                body: Body::Siblings { base, set: &encoded_sibling_set(actor, &value) },
             }))
         })
     })
 }
 
 /// An encoded sibling set with one value.
-fn set(actor: u64, value: &[u8]) -> Vec<u8> {
+fn encoded_sibling_set(actor: u64, value: &[u8]) -> Vec<u8> {
     let mut set = SiblingSet::default();
     set.put(Sibling::new(Dot { event: 7, actor }, None, value));
     let mut bytes = Vec::new();
@@ -84,15 +84,15 @@ fn parts() -> impl Strategy<Value = Parts> {
 /// Builds a message from `parts` and passes it to `check`. The message cannot be returned, because it borrows
 /// from local variables.
 fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
-    let (kind, id, (db, key), record, version, (value, option, choice, number)) = parts;
+    let (kind, id, (db, key), record, version, (value, optional_number, flag, number)) = parts;
     let (request, key, version) = (RequestId(*id), KeyRef::new(*db, key), *version);
     let range = ScanRange { db: *db, from: *id, end: *number, keys_max: 7, bytes_max: u32::MAX };
     let row = |cell, body, expiry| Row { key, cell, version, expiry, body };
-    let expiry = option.map(UnixMillis);
-    let ids = vec![number.to_le_bytes(); value.len() % 8];
-    let hints = HintTargets::new(&ids).unwrap();
+    let expiry = optional_number.map(UnixMillis);
+    let target_ids = vec![number.to_le_bytes(); value.len() % 8];
+    let hints = HintTargets::new(&target_ids).unwrap();
     let counter = Body::Counter { base: version, sum: -1 };
-    let set = set(number | 1, value);
+    let sibling_set = encoded_sibling_set(number | 1, value);
     let mut context = Vec::new();
     let mut seen = VersionVector::default();
     seen.observe(Dot { event: number | 1, actor: *id });
@@ -112,7 +112,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
             Message::Apply { request, row, hints }
         }
         3 => Message::Applied { request },
-        4 if *choice => Message::Superseded { request, by_rmw: value.is_empty() },
+        4 if *flag => Message::Superseded { request, by_rmw: value.is_empty() },
         4 => Message::Read {
             request,
             level: Level::strict(Consistency::All),
@@ -123,9 +123,9 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
             }),
         },
         5 => Message::Found { request, record: record.clone() },
-        6 if *choice => Message::Conflict { request },
+        6 if *flag => Message::Conflict { request },
         6 => Message::Digest { request, level: Consistency::Quorum.into(), key },
-        7 if *choice => {
+        7 if *flag => {
             let row = row(Cell::Register, Body::Value(value), expiry);
             let mode =
                 [CasMode::Store, CasMode::Prepare, CasMode::Resolve][usize::try_from(*number % 3).unwrap()];
@@ -142,7 +142,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
         7 => Message::DigestReply { request, digest: *number },
         8 => Message::Repair { request, key, record: record.clone() },
         9 => {
-            let quorum_mode = if *choice { QuorumMode::Strict } else { QuorumMode::Sloppy };
+            let quorum_mode = if *flag { QuorumMode::Strict } else { QuorumMode::Sloppy };
             let levels = Levels { read: Consistency::One, write: Consistency::All, quorum_mode };
             Message::Rmw {
                 request,
@@ -160,22 +160,22 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
             receipt: Some(crate::receipt::Receipt::finalized(2)),
             result: Ok(RmwReply::Bytes(value.clone())),
         },
-        11 if *choice => Message::CasPrepared { request, prepared_id: RequestId(*number) },
-        12 if *choice && expiry.is_none() => {
+        11 if *flag => Message::CasPrepared { request, prepared_id: RequestId(*number) },
+        12 if *flag && expiry.is_none() => {
             Message::CasDecision { request, prepared_id: RequestId(*number), is_commit: value.is_empty() }
         }
         11 => Message::RmwResult { request, receipt: None, result: Err(RmwError::Overflow) },
-        12 if *choice => Message::RoutingEpoch { epoch: *number },
+        12 if *flag => Message::RoutingEpoch { epoch: *number },
         12 => Message::Failed { request, reason: Reason::Storage },
-        13 if *choice => Message::Failed { request, reason: Reason::DiskFull { needed: *db, with_space: 1 } },
+        13 if *flag => Message::Failed { request, reason: Reason::DiskFull { needed: *db, with_space: 1 } },
         13 => Message::Failed { request, reason: Reason::Unavailable { needed: *db, alive: 1 } },
-        14 if *choice => Message::Failover { key_hash: *number, requested_at: Hlc(*id) },
-        15 if *choice => Message::Closing,
+        14 if *flag => Message::Failover { key_hash: *number, requested_at: Hlc(*id) },
+        15 if *flag => Message::Closing,
         14 => Message::Failed { request, reason: Reason::Timeout { needed: 2, acked: *db } },
         15 if key.key.is_empty() => Message::Failed { request, reason: Reason::Busy },
         15 if expiry.is_none() => Message::Failed { request, reason: Reason::InDoubt },
         15 => Message::Failed { request, reason: Reason::NotReplica },
-        16 if *choice => Message::InProgress { request },
+        16 if *flag => Message::InProgress { request },
         16 => Message::Failed { request, reason: Reason::Overloaded },
         17 => Message::Scan { request, range },
         18 => {
@@ -187,7 +187,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
             };
             Message::Scanned {
                 request,
-                page: KeysPage { keys: vec![key; usize::from(*choice) * 3], next: *option },
+                page: KeysPage { keys: vec![key; usize::from(*flag) * 3], next: *optional_number },
             }
         }
         19 => {
@@ -198,11 +198,11 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
             let count = KeyCount { keys: *number, expiring: *id, ttl_ms: 3 };
             Message::Counted { request, counts: vec![count; usize::from(*db)] }
         }
-        21 if *choice => Message::ChangesRequest { requested_at: MonoMicros(*id), process: *number, from: 7 },
-        22 if *choice => {
+        21 if *flag => Message::ChangesRequest { requested_at: MonoMicros(*id), process: *number, from: 7 },
+        22 if *flag => {
             let change = |name: u64| KeyChange { db: *db, key: name.to_string().into(), version };
-            let known = option.map(|name| vec![change(name); usize::from(*db)]);
-            let changes = KeyChanges { next: *number, changes: known };
+            let changed_keys = optional_number.map(|name| vec![change(name); usize::from(*db)]);
+            let changes = KeyChanges { next: *number, changes: changed_keys };
             Message::Changes { requested_at: MonoMicros(*id), process: 3, changes }
         }
         21 => Message::ClockRead { request },
@@ -212,25 +212,25 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
             Message::Flush { request, databases, version }
         }
         24 => Message::Flushed { request },
-        25 if *choice => Message::PubSub { request, bytes: value },
-        26 if *choice => Message::RpcReply { request, bytes: value },
+        25 if *flag => Message::PubSub { request, bytes: value },
+        26 if *flag => Message::RpcReply { request, bytes: value },
         25 => Message::Topology { bytes: value },
         26 => Message::Bootstrap { bytes: value },
         27 => Message::Gossip { bytes: value },
         28 => Message::Ping { nonce: *number },
-        29 if *choice => Message::RingPaxos { bytes: value },
+        29 if *flag => Message::RingPaxos { bytes: value },
         29 => Message::StoreHint { target: NodeId(*number), key, missed: version },
-        30 if *choice => Message::TombstoneGc { bytes: value },
+        30 if *flag => Message::TombstoneGc { bytes: value },
         30 if number % 2 == 0 => Message::KeyUsage { bytes: value },
         30 => Message::AntiEntropy { bytes: value },
         31 => {
-            let body = Body::Siblings { base: version, set: &set };
+            let body = Body::Siblings { base: version, set: &sibling_set };
             let row = row(Cell::Siblings { actor: *number }, body, None);
             Message::Apply { request, row, hints }
         }
         32 => {
             let levels = Levels::from((Consistency::Quorum, Consistency::One));
-            let rmw = match choice {
+            let rmw = match flag {
                 true => Rmw::SetSibling { context: &context, value, expiry },
                 false => Rmw::DeleteSiblings { context: &context },
             };
@@ -246,25 +246,29 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
                 rmw,
             }
         }
-        34 if *choice => Message::RunTransaction { request, bytes: value },
+        34 if *flag => Message::RunTransaction { request, bytes: value },
         34 => Message::Prepare { request, bytes: &context },
         33 => {
             let (transaction, ballot) = (TransactionId(version), Ballot { round: u32::from(*db), node: *id });
-            let decision = if *choice { Decision::Commit } else { Decision::Abort };
+            let decision = if *flag { Decision::Commit } else { Decision::Abort };
             let nodes = vec![NodeId(*id), NodeId(*number)];
-            let members =
-                option.map(|epoch| TransactionMembers { acceptors: nodes.clone(), nodes, slot: 7, epoch });
+            let members = optional_number.map(|epoch| TransactionMembers {
+                acceptors: nodes.clone(),
+                nodes,
+                slot: 7,
+                epoch,
+            });
             let paxos = |step| Message::Paxos { request, transaction, step, members };
             let (voted, vote) = (|reply| Message::Voted { request, reply }, Vote { ballot, decision });
             match number % 12 {
                 0 => Message::Prepared { request },
                 1 => Message::Cancel { request, transaction },
                 2 => Message::Forget { transaction },
-                3 => paxos(PaxosRequest::Commit { is_decisive: *choice }),
+                3 => paxos(PaxosRequest::Commit { is_decisive: *flag }),
                 4 => paxos(PaxosRequest::Promise(ballot)),
                 5 => paxos(PaxosRequest::Accept(vote)),
                 6 => paxos(PaxosRequest::Decide(decision)),
-                7 => voted(PaxosReply::Promised { ballot, accepted: option.map(|_| vote) }),
+                7 => voted(PaxosReply::Promised { ballot, accepted: optional_number.map(|_| vote) }),
                 8 => voted(PaxosReply::Accepted(ballot)),
                 9 => voted(PaxosReply::Rejected(ballot)),
                 10 => voted(PaxosReply::Decided(decision)),
@@ -272,8 +276,8 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
             }
         }
         _ => {
-            let reading = ClockReading { wall_us: number.wrapping_mul(3), agreed_time_us: *option };
-            Message::Pong { nonce: *number, reading: (*choice).then_some(reading) }
+            let reading = ClockReading { wall_us: number.wrapping_mul(3), agreed_time_us: *optional_number };
+            Message::Pong { nonce: *number, reading: (*flag).then_some(reading) }
         }
     });
 }
@@ -332,7 +336,7 @@ fn an_inverted_database_range_is_malformed() {
 
 /// The decoder must reject such a length instead of allocating that many bytes.
 #[test]
-fn a_length_beyond_the_message_allocates_nothing() {
+fn a_length_field_that_exceeds_the_message_is_malformed() {
     let mut bytes = encoded(&Message::Read {
         request: RequestId(1),
         level: Consistency::One.into(),
@@ -351,7 +355,7 @@ fn a_length_beyond_the_message_allocates_nothing() {
 /// An encoded message consists of a *head*, which is written to a buffer, and a *tail*, which is the value
 /// itself, borrowed rather than copied.
 #[test]
-fn a_large_value_stays_out_of_the_head() {
+fn a_large_value_is_not_copied_into_the_message_head() {
     let value = vec![7u8; 1 << 20];
     let row = Row {
         key: KeyRef::new(0, b"k"),
@@ -369,7 +373,7 @@ fn a_large_value_stays_out_of_the_head() {
 }
 
 #[test]
-fn the_encoding_of_an_apply_does_not_change() {
+fn the_encoding_of_an_apply_message_does_not_change() {
     let row = Row {
         key: KeyRef::new(3, b"key"),
         cell: Cell::Register,
@@ -377,8 +381,8 @@ fn the_encoding_of_an_apply_does_not_change() {
         expiry: Some(UnixMillis(9)),
         body: Body::Value(b"value"),
     };
-    let ids = [7u64.to_le_bytes()];
-    for (flags, hints) in [(2, HintTargets::NONE), (18, HintTargets::new(&ids).unwrap())] {
+    let target_ids = [7u64.to_le_bytes()];
+    for (flags, hints) in [(2, HintTargets::NONE), (18, HintTargets::new(&target_ids).unwrap())] {
         let bytes = encoded(&Message::Apply { request: RequestId(0x0a0b), row, hints });
         let mut expected = vec![1, 0x0b, 0x0a, 0, 0, 0, 0, 0, 0, flags, 3, 3, 0, 0, 0];
         expected.extend_from_slice(b"key");
@@ -401,8 +405,8 @@ fn an_invalid_number_of_hint_targets_is_rejected() {
         body: Body::Tombstone,
     };
     assert_eq!(HintTargets::new(&[[1; 8]; 9]), None);
-    let ids = [[1; 8]; 7];
-    let hints = HintTargets::new(&ids).unwrap();
+    let target_ids = [[1; 8]; 7];
+    let hints = HintTargets::new(&target_ids).unwrap();
     let bytes = encoded(&Message::Apply { request: RequestId(1), row, hints });
     let count_at = bytes.len() - 7 * 8 - 1;
     assert_eq!(bytes[count_at], 7);

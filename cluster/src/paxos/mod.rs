@@ -107,9 +107,9 @@ pub struct Paxos {
     acceptor: AcceptorState,
     /// Responses that may be sent only after a save that has not started yet. Only the latest response to
     /// each node is kept.
-    pending_responses: BTreeMap<NodeId, PaxosMessage>,
+    responses_for_next_save: BTreeMap<NodeId, PaxosMessage>,
     /// Responses that are sent when the save in flight completes; `None` if no save is in flight.
-    responses_awaiting_save: Option<BTreeMap<NodeId, PaxosMessage>>,
+    responses_for_current_save: Option<BTreeMap<NodeId, PaxosMessage>>,
     /// The round of the next ballot.
     round: u64,
     proposal: Option<Proposal>,
@@ -129,14 +129,14 @@ impl Paxos {
         saved_state: Option<&[u8]>,
     ) -> Result<Paxos, Malformed> {
         let acceptor = saved_state.map(AcceptorState::decode).transpose()?.unwrap_or_default();
-        let (pending_responses, responses_awaiting_save, proposal) = (BTreeMap::new(), None, None);
+        let (responses_for_next_save, responses_for_current_save, proposal) = (BTreeMap::new(), None, None);
         let mut paxos = Paxos {
             me,
             epoch,
             voters,
             acceptor,
-            pending_responses,
-            responses_awaiting_save,
+            responses_for_next_save,
+            responses_for_current_save,
             round: 0,
             proposal,
         };
@@ -152,7 +152,7 @@ impl Paxos {
         if epoch > self.epoch {
             (self.epoch, self.voters) = (epoch, voters);
             (self.round, self.proposal) = (0, None);
-            self.pending_responses.clear();
+            self.responses_for_next_save.clear();
             self.reset_stale_acceptor();
         }
     }
@@ -227,7 +227,7 @@ impl Paxos {
         };
         match response {
             Ok(body) => {
-                self.pending_responses.insert(from, PaxosMessage { epoch, ballot, body });
+                self.responses_for_next_save.insert(from, PaxosMessage { epoch, ballot, body });
                 self.save(effects);
             }
             // A rejection changes no state, so it need not wait for a save.
@@ -238,7 +238,7 @@ impl Paxos {
     /// Reports that the last requested save has finished. `is_durable` is false if the save failed or may not
     /// survive a crash.
     pub fn on_saved(&mut self, is_durable: bool, effects: &mut Vec<PaxosEffect>) {
-        let responses = self.responses_awaiting_save.take().unwrap_or_default();
+        let responses = self.responses_for_current_save.take().unwrap_or_default();
         for (to, message) in responses.into_iter().filter(|_| is_durable) {
             self.send(to, message, effects);
         }
@@ -267,8 +267,8 @@ impl Paxos {
     }
 
     fn save(&mut self, effects: &mut Vec<PaxosEffect>) {
-        if self.responses_awaiting_save.is_none() && !self.pending_responses.is_empty() {
-            self.responses_awaiting_save = Some(std::mem::take(&mut self.pending_responses));
+        if self.responses_for_current_save.is_none() && !self.responses_for_next_save.is_empty() {
+            self.responses_for_current_save = Some(std::mem::take(&mut self.responses_for_next_save));
             effects.push(PaxosEffect::Save(self.acceptor.encode()));
         }
     }

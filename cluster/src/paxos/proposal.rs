@@ -109,7 +109,7 @@ impl Proposal {
         &mut self,
         from: NodeId,
         rejection: PaxosRejection,
-        voters: usize,
+        acceptor_count: usize,
         majority: usize,
     ) -> NextAction {
         let is_validation_obsolete = self.is_in_phase_two || self.adopted_ballot.is_some();
@@ -117,7 +117,7 @@ impl Proposal {
             return NextAction::Wait;
         }
         self.rejected.insert(from, rejection);
-        if voters.saturating_sub(self.rejected.len()) < majority {
+        if acceptor_count.saturating_sub(self.rejected.len()) < majority {
             NextAction::Failed
         } else {
             NextAction::Wait

@@ -22,10 +22,10 @@ const FAULTS_UNTIL_MS: u64 = 400;
 const TICK_MS: u64 = 10;
 /// After the faults stop, the nodes take turns to propose, so that they do not outbid each other forever.
 /// This is the length of one turn.
-const SLICE_MS: u64 = 40;
+const TURN_MS: u64 = 40;
 /// The number of turns that each node gets before the liveness check fails: one to learn the existing ballots
 /// from rejections, one to win with a higher ballot, and one to spare for messages that are still in flight.
-const SLICES_PER_NODE: u64 = 3;
+const TURNS_PER_NODE: u64 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
@@ -56,7 +56,7 @@ struct Node {
     /// The epoch of the node's persisted topology.
     epoch: u64,
     /// The persisted acceptor state.
-    vote: Option<Vec<u8>>,
+    saved_acceptor_state: Option<Vec<u8>>,
     /// How far the node's clock is ahead.
     ahead_ms: u64,
 }
@@ -101,7 +101,7 @@ impl World {
         let fast_clock_node = (rng.usize(..3) == 0).then(|| rng.usize(..count));
         let node = |node_index| {
             let ahead_ms = if fast_clock_node == Some(node_index) { 1 << 40 } else { 0 };
-            Node { core: None, incarnation: 0, disk_id: 1, epoch: 0, vote: None, ahead_ms }
+            Node { core: None, incarnation: 0, disk_id: 1, epoch: 0, saved_acceptor_state: None, ahead_ms }
         };
         let nodes: Vec<Node> = (0..count).map(node).collect();
         let first_voters = (0..=rng.usize(..count))
@@ -141,7 +141,7 @@ impl World {
     /// Runs until an epoch is decided after the faults have stopped, and returns the number of decided
     /// epochs. Fails at the first safety violation, or if no epoch is decided in time.
     fn run(mut self) -> Result<usize, String> {
-        let end_ms = FAULTS_UNTIL_MS + 150 + SLICE_MS * SLICES_PER_NODE * self.nodes.len() as u64;
+        let end_ms = FAULTS_UNTIL_MS + 150 + TURN_MS * TURNS_PER_NODE * self.nodes.len() as u64;
         let mut decided_during_faults = None;
         while let Some(Reverse((at_ms, _, event))) = self.queue.pop() {
             self.now_ms = at_ms;
@@ -203,7 +203,7 @@ impl World {
         }
         let is_durable = !self.are_faults_enabled() || self.rng.usize(..50) > 0;
         if is_durable {
-            self.nodes[node_index].vote = Some(record);
+            self.nodes[node_index].saved_acceptor_state = Some(record);
         }
         if self.bug != Bug::RespondsBeforeSave {
             self.with_core(node_index, |core, effects| core.on_saved(is_durable, effects));
@@ -216,7 +216,8 @@ impl World {
             node.incarnation += 1;
             let me = Voter { node: node_id(node_index), disk_id: node.disk_id };
             let voters = self.voters[usize::try_from(node.epoch).unwrap()].clone();
-            node.core = Some(Paxos::start(me, node.epoch, voters, node.vote.as_deref()).unwrap());
+            node.core =
+                Some(Paxos::start(me, node.epoch, voters, node.saved_acceptor_state.as_deref()).unwrap());
         }
     }
 
@@ -231,7 +232,7 @@ impl World {
             let other = self.rng.usize(..self.nodes.len());
             let epoch = self.nodes[other].epoch;
             let node = &mut self.nodes[node_index];
-            (node.vote, node.epoch) = (None, epoch);
+            (node.saved_acceptor_state, node.epoch) = (None, epoch);
             if self.bug != Bug::LostDiskVotes {
                 node.disk_id += 1;
             }
@@ -269,9 +270,9 @@ impl World {
         let may_propose = if self.are_faults_enabled() {
             self.rng.usize(..100) < self.propose_percent
         } else {
-            let proposer = usize::try_from(self.now_ms / SLICE_MS).unwrap() % count;
+            let proposer = usize::try_from(self.now_ms / TURN_MS).unwrap() % count;
             let is_idle = self.nodes[node_index].core.as_ref().is_some_and(|core| core.status().is_none());
-            proposer == node_index && is_idle && self.now_ms % SLICE_MS < TICK_MS
+            proposer == node_index && is_idle && self.now_ms % TURN_MS < TICK_MS
         };
         if may_propose && self.nodes[node_index].core.is_some() {
             self.propose(node_index, now);
@@ -303,7 +304,7 @@ impl World {
         // A sequence number in the low bits makes each timestamp unique.
         let stamp = Hlc(((self.now_ms + self.nodes[node_index].ahead_ms) << 16) + (number & 0xffff));
         let timeout_ms =
-            if self.are_faults_enabled() { 10 + self.rng.usize(..200) as u64 } else { SLICE_MS - TICK_MS };
+            if self.are_faults_enabled() { 10 + self.rng.usize(..200) as u64 } else { TURN_MS - TICK_MS };
         self.with_core(node_index, |core, effects| {
             core.propose(stamp, now.plus_millis(timeout_ms), value, effects).unwrap();
         });

@@ -68,7 +68,7 @@ fn decided(value: &str) -> Vec<PaxosEffect> {
 }
 
 #[test]
-fn a_majority_decides_even_if_it_is_a_single_voter() {
+fn a_proposal_is_decided_with_a_majority_and_times_out_without_one() {
     assert_eq!(Cluster::new(1).propose(1, 10, "a"), decided("a"));
     let mut cluster = Cluster::new(3);
     cluster.unresponsive.insert(NodeId(3));

@@ -8,7 +8,7 @@ use super::{ByKind, ChannelName, SubscriberGroup, SubscriptionKind, Subscription
 use crate::tracking::ClientId;
 
 /// Limit on the estimated memory use of all subscriptions of a node, in bytes.
-const BYTES_MAX: usize = 256 << 20;
+const TOTAL_BYTES_MAX: usize = 256 << 20;
 /// Estimated memory use of one subscription, excluding its name, in bytes.
 const SUBSCRIPTION_BYTES: usize = 128;
 
@@ -35,7 +35,7 @@ impl LocalSubscriptions {
             return Ok(false);
         }
         let bytes = self.bytes + name.len() + SUBSCRIPTION_BYTES;
-        if bytes > BYTES_MAX {
+        if bytes > TOTAL_BYTES_MAX {
             return Err(SubscriptionLimitError);
         }
         self.bytes = bytes;
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn subscription_memory_is_limited_and_freed_on_unsubscribe() {
         let (mut local, subscriber) = (LocalSubscriptions::default(), ClientId(1));
-        let long = vec![b'x'; BYTES_MAX / 2];
+        let long = vec![b'x'; TOTAL_BYTES_MAX / 2];
         assert_eq!(local.subscribe(subscriber, SubscriptionKind::Channel, &long), Ok(true));
         assert_eq!(
             local.subscribe(subscriber, SubscriptionKind::Channel, &long),

@@ -8,7 +8,7 @@ use std::ops::Bound::{Included, Unbounded};
 
 use gyre_collections::glob;
 
-use super::{ChannelName, PubSubMessage, PubSubRoute, Recipients, SubscriptionKind, Topic};
+use super::{ChannelName, PubSubMessage, Recipients, RoutingView, SubscriptionKind, Topic};
 use crate::coordinator::LinkId;
 use crate::node::NodeId;
 
@@ -71,11 +71,11 @@ impl RemoteSubscriptions {
 
     /// Recomputes `unsynced`: the nodes on which at least one worker has not completed a resync for the epoch
     /// of `view`.
-    pub(super) fn update_unsynced(&mut self, route: &PubSubRoute) {
+    pub(super) fn update_unsynced(&mut self, view: &RoutingView) {
         let mut resyncs = BTreeMap::<NodeId, (BTreeSet<u16>, u16)>::new();
         for announcements in self.sources.values() {
             if let Some((epoch, worker, workers)) = announcements.completed_resync
-                && epoch == route.epoch
+                && epoch == view.epoch
             {
                 let (synced_workers, worker_count) = resyncs.entry(announcements.from).or_default();
                 synced_workers.insert(worker);
@@ -87,7 +87,7 @@ impl RemoteSubscriptions {
                 synced_workers.len() >= usize::from(*worker_count)
             })
         };
-        let mut unsynced: Vec<NodeId> = route.peers().chain(self.announcing_nodes()).collect();
+        let mut unsynced: Vec<NodeId> = view.peers().chain(self.announcing_nodes()).collect();
         unsynced.retain(|node| !is_synced(node));
         self.unsynced = unsynced;
     }

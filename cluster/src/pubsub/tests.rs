@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 
 use proptest::prelude::*;
 
-use super::{PubSubMessage, PubSubResponse, PubSubRoute, PubSubRouter, SubscriptionKind};
+use super::{PubSubMessage, PubSubResponse, PubSubRouter, RoutingView, SubscriptionKind};
 use crate::coordinator::LinkId;
 use crate::node::NodeId;
 use crate::ring::{Ring, RingMember};
@@ -40,8 +40,8 @@ static RINGS: LazyLock<[Arc<Ring>; 4]> = LazyLock::new(|| {
     })
 });
 
-fn route(local_node: NodeId, epoch: u64) -> PubSubRoute {
-    PubSubRoute { local_node, ring: Arc::clone(&RINGS[usize::try_from(epoch % 4).unwrap()]), epoch }
+fn routing_view(local_node: NodeId, epoch: u64) -> RoutingView {
+    RoutingView { local_node, ring: Arc::clone(&RINGS[usize::try_from(epoch % 4).unwrap()]), epoch }
 }
 
 /// The ID of client `number` of a node. [`worker_of`] assigns each client to one of the node's workers.
@@ -69,7 +69,7 @@ impl Cluster {
     fn change_ring(&mut self, id: u64, epoch: u64) {
         let node = self.nodes.get_mut(&NodeId(id)).unwrap();
         if node.epoch() < epoch {
-            node.set_route(route(NodeId(id), epoch));
+            node.set_view(routing_view(NodeId(id), epoch));
             for (from, worker, to) in self.links.keys().copied().collect::<Vec<_>>() {
                 if from == NodeId(id) {
                     self.resync(from, worker, to);
@@ -147,7 +147,7 @@ impl Cluster {
     }
 
     /// The expected number of recipients on each node.
-    fn expected(&self, kind: SubscriptionKind, channel: &str) -> BTreeMap<NodeId, usize> {
+    fn expected_recipients(&self, kind: SubscriptionKind, channel: &str) -> BTreeMap<NodeId, usize> {
         let mut expected = BTreeMap::new();
         for (node, _, subscription_kind, name) in &self.subscriptions {
             let is_match = match subscription_kind {
@@ -171,7 +171,7 @@ impl Cluster {
             .into_iter()
             .flat_map(|kind| NAMES.map(|name| (kind, name)))
         {
-            let expected = self.expected(kind, name);
+            let expected = self.expected_recipients(kind, name);
             for (local_node, node) in &self.nodes {
                 let recipients = node.recipients(kind, name.as_bytes()).nodes;
                 for subscribed_node in expected.keys().filter(|node| *node != local_node) {
@@ -205,7 +205,7 @@ impl Cluster {
             .into_iter()
             .flat_map(|kind| NAMES.map(|name| (kind, name)))
         {
-            let expected = self.expected(kind, name);
+            let expected = self.expected_recipients(kind, name);
             for replica in self.nodes[&NodeId(1)].replicas(name.as_bytes()) {
                 let nodes: Vec<NodeId> = expected.keys().copied().filter(|node| node != replica).collect();
                 let clients: usize = expected.values().sum();
@@ -288,10 +288,10 @@ proptest! {
 }
 
 #[test]
-fn a_node_with_an_incomplete_resync_receives_every_message() {
+fn every_message_is_routed_to_a_node_whose_resync_is_incomplete() {
     let (mut announcer, mut receiver) = (PubSubRouter::default(), PubSubRouter::default());
-    announcer.set_route(route(NodeId(1), 4));
-    receiver.set_route(route(NodeId(2), 4));
+    announcer.set_view(routing_view(NodeId(1), 4));
+    receiver.set_view(routing_view(NodeId(2), 4));
     for name in ["a", "b", "c", "d"] {
         announcer.set_subscription(subscriber(0), SubscriptionKind::Pattern, name.as_bytes(), true).unwrap();
     }

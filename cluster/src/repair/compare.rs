@@ -12,12 +12,12 @@ use gyre_storage::tree::{PrefixRange, RangeDigest};
 
 use super::work::{
     KeyEntry, KeyRequest, LISTED_KEYS_MAX, LISTS_MAX, LargeKey, PARTS_MAX, PageEnd, SPLITS_MAX, Split,
-    parts_of,
+    divide_range,
 };
 
 /// A range with at most this many keys is listed instead of split. In a message, one entry of a key list
 /// takes about as many bytes as three digests, so splitting such a range would save little.
-const LIST_KEYS_MAX: u64 = 8;
+const SMALL_RANGE_KEYS_MAX: u64 = 8;
 /// Target average number of keys per subrange after a split.
 const KEYS_PER_SUBRANGE: u64 = 4;
 /// If one replica has more than this many times as many keys in a range as the other, nearly all subranges
@@ -43,7 +43,10 @@ pub(super) fn task_for(range: PrefixRange, ours: RangeDigest, theirs: RangeDiges
     }
     let (fewer_keys, more_keys) = (ours.keys.min(theirs.keys), ours.keys.max(theirs.keys));
     let prefixes = range.end - range.from;
-    if more_keys <= LIST_KEYS_MAX || fewer_keys.saturating_mul(IMBALANCE_RATIO) < more_keys || prefixes == 1 {
+    if more_keys <= SMALL_RANGE_KEYS_MAX
+        || fewer_keys.saturating_mul(IMBALANCE_RATIO) < more_keys
+        || prefixes == 1
+    {
         return Some(RangeTask::List(range, more_keys));
     }
     let parts = (more_keys / KEYS_PER_SUBRANGE).clamp(2, u64::from(PARTS_MAX)).min(prefixes);
@@ -65,7 +68,7 @@ pub(super) enum Batch {
 pub(super) fn batches(tasks: impl Iterator<Item = RangeTask>) -> Vec<Batch> {
     let (mut batches, mut splits) = (Vec::new(), Vec::new());
     let (mut lists, mut keys) = (Vec::new(), 0u64);
-    for task in tasks.flat_map(split_long_list) {
+    for task in tasks.flat_map(split_oversized_list_task) {
         match task {
             RangeTask::Split(split) => {
                 splits.push(split);
@@ -89,13 +92,13 @@ pub(super) fn batches(tasks: impl Iterator<Item = RangeTask>) -> Vec<Batch> {
     batches
 }
 
-fn split_long_list(task: RangeTask) -> Vec<RangeTask> {
+fn split_oversized_list_task(task: RangeTask) -> Vec<RangeTask> {
     match task {
         RangeTask::List(range, keys) if keys > LISTED_KEYS_MAX as u64 => {
             // Keys are distributed about evenly, so most subranges fit in one step. `keys` may come from the
             // peer, which could report any number, so cap the number of subranges.
             let parts = (keys / KEYS_PER_LISTED_SUBRANGE).min(LISTS_MAX as u64).min(range.end - range.from);
-            parts_of(range, parts).map(|part| RangeTask::List(part, keys / parts)).collect()
+            divide_range(range, parts).map(|part| RangeTask::List(part, keys / parts)).collect()
         }
         task => vec![task],
     }
@@ -315,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_list_is_split_into_parts_that_fit() {
+    fn a_range_with_too_many_keys_is_listed_in_subranges_that_fit_in_a_step() {
         let batches_for = |keys| batches([RangeTask::List(RANGE, keys)].into_iter());
         assert_eq!(batches_for(512), [Batch::List(vec![RANGE], 512)]);
         let batches = batches_for(10_000);
@@ -324,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_cover_their_range() {
+    fn the_subranges_of_a_split_cover_its_range() {
         for (from, end, parts) in [(0, 1 << 32, 16), (5, 12, 7), (5, 13, 3)] {
             let split = Split { range: PrefixRange { from, end }, parts };
             let boundaries: Vec<u64> = split.iter().flat_map(|part| [part.from, part.end]).collect();

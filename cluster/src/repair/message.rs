@@ -235,7 +235,7 @@ fn put_work(out: &mut Vec<u8>, work: &RepairWork) {
         }
         RepairWork::Merge(entries) => {
             out.push(4);
-            put_entries(out, entries);
+            put_key_records(out, entries);
         }
         RepairWork::Mark(marks) => {
             out.push(5);
@@ -262,7 +262,7 @@ fn read_work(reader: &mut Reader<'_>) -> Result<RepairWork, Malformed> {
                 reader.list(RECORDS_MAX, |reader| read_key_request(reader, &mut ranges, &mut remaining))?,
             )
         }
-        4 => RepairWork::Merge(reader.list(RECORDS_MAX, read_entry)?),
+        4 => RepairWork::Merge(reader.list(RECORDS_MAX, read_key_record)?),
         5 => RepairWork::Mark(reader.list(MARKS_MAX, |reader| Ok((reader.u16()?, Hlc(reader.u64()?))))?),
         6 => RepairWork::BucketDigests(read_large_key(reader)?),
         7 => RepairWork::Elements(ElementsRequest {
@@ -271,7 +271,7 @@ fn read_work(reader: &mut Reader<'_>) -> Result<RepairWork, Malformed> {
                 buckets: reader.u16()?,
                 differing: reader.list(DIGEST_BUCKETS_MAX, Reader::u16)?,
             },
-            from: read_element(reader)?,
+            from: read_element_id(reader)?,
         }),
         _ => return Err(Malformed),
     })
@@ -286,7 +286,7 @@ fn read_large_key(reader: &mut Reader<'_>) -> Result<LargeKey, Malformed> {
     Ok(LargeKey { range: RangeDeltaCodec::default().read(reader)?, hash: reader.u64()? })
 }
 
-fn read_element(reader: &mut Reader<'_>) -> Result<ElementId, Malformed> {
+fn read_element_id(reader: &mut Reader<'_>) -> Result<ElementId, Malformed> {
     ElementId::decode_all(&reader.array::<17>()?).next().ok_or(Malformed)
 }
 
@@ -317,10 +317,10 @@ fn put_output(out: &mut Vec<u8>, output: &WorkOutput) {
         WorkOutput::Digests(digests) => {
             out.push(1);
             put_count(out, digests.len());
-            for sum in digests {
-                put_varint(out, sum.keys);
-                if sum.keys > 0 {
-                    put_u64(out, sum.sum);
+            for digest in digests {
+                put_varint(out, digest.keys);
+                if digest.keys > 0 {
+                    put_u64(out, digest.sum);
                 }
             }
         }
@@ -342,7 +342,7 @@ fn put_output(out: &mut Vec<u8>, output: &WorkOutput) {
         WorkOutput::Records { entries, next } => {
             out.push(3);
             put_page_end(out, *next);
-            put_entries(out, entries);
+            put_key_records(out, entries);
         }
         WorkOutput::Merged(with_extra_rows) => {
             out.push(4);
@@ -353,7 +353,7 @@ fn put_output(out: &mut Vec<u8>, output: &WorkOutput) {
         WorkOutput::Elements { entry, next } => {
             out.push(7);
             put_option(out, *next, |out, next| next.put(out));
-            put_entries(out, entry.as_slice());
+            put_key_records(out, entry.as_slice());
         }
         WorkOutput::BucketDigests(BucketDigests(digests)) => {
             out.push(6);
@@ -384,14 +384,14 @@ fn read_output(reader: &mut Reader<'_>) -> Result<WorkOutput, Malformed> {
         }
         3 => WorkOutput::Records {
             next: read_page_end(reader)?,
-            entries: reader.list(RECORDS_MAX, read_entry)?,
+            entries: reader.list(RECORDS_MAX, read_key_record)?,
         },
         4 => WorkOutput::Merged(reader.list(RECORDS_MAX, Reader::u16)?),
         5 => WorkOutput::Marked,
         6 => WorkOutput::BucketDigests(BucketDigests(reader.list(DIGEST_BUCKETS_MAX, Reader::u64)?)),
         7 => WorkOutput::Elements {
-            next: reader.option(read_element)?,
-            entry: reader.list(1, read_entry)?.pop(),
+            next: reader.option(read_element_id)?,
+            entry: reader.list(1, read_key_record)?.pop(),
         },
         _ => return Err(Malformed),
     })
@@ -434,7 +434,7 @@ fn read_page_end(reader: &mut Reader<'_>) -> Result<Option<PageEnd>, Malformed> 
     reader.option(|reader| Ok(PageEnd { index: reader.u16()?, prefix: reader.varint()? }))
 }
 
-fn put_entries(out: &mut Vec<u8>, entries: &[KeyRecord]) {
+fn put_key_records(out: &mut Vec<u8>, entries: &[KeyRecord]) {
     put_count(out, entries.len());
     for entry in entries {
         out.push(entry.db);
@@ -443,7 +443,7 @@ fn put_entries(out: &mut Vec<u8>, entries: &[KeyRecord]) {
     }
 }
 
-fn read_entry(reader: &mut Reader<'_>) -> Result<KeyRecord, Malformed> {
+fn read_key_record(reader: &mut Reader<'_>) -> Result<KeyRecord, Malformed> {
     let (db, key) = (reader.u8()?, read_bytes(reader)?.to_vec());
     let record = Record::decode(read_bytes(reader)?).map_err(|_| Malformed)?;
     Ok(KeyRecord { db, key, record })

@@ -117,20 +117,11 @@ pub struct WorkId(Requester);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Requester {
     /// A session that this node has initiated with `peer`.
-    Session {
-        peer: NodeId,
-        id: u64,
-    },
+    Session { peer: NodeId, id: u64 },
     /// The handoff of orphaned rows.
-    OrphanHandoff {
-        id: u64,
-    },
+    OrphanHandoff { id: u64 },
     /// A request from `peer`. `clock` is this node's hybrid logical clock at the start of the step.
-    Peer {
-        peer: NodeId,
-        id: u64,
-        clock: Hlc,
-    },
+    Peer { peer: NodeId, id: u64, clock: Hlc },
 }
 
 /// An action for the shell to perform.
@@ -173,7 +164,7 @@ pub enum RepairEffect {
 #[derive(Clone, Copy, Debug)]
 struct RepairMark {
     /// The timestamp that is stored with the mark: that of the newest row that some node has missed.
-    clock: Hlc,
+    missed_hlc: Hlc,
     /// When the mark was first read from the store with this timestamp: `seen_hlc` by the hybrid logical
     /// clock, and `seen_at` by the monotonic clock. The rows that caused the mark were stored before then, so
     /// any comparison of the slot that starts later covers them.
@@ -446,8 +437,8 @@ impl Repair {
         let Some(marks) = marks else { return };
         let previous = std::mem::take(&mut self.marks);
         let mark = |(slot, value): (Slot, Hlc)| {
-            let unchanged = previous.get(&slot).filter(|mark| mark.clock == value).copied();
-            (slot, unchanged.unwrap_or(RepairMark { clock: value, seen_hlc: clock, seen_at: now }))
+            let unchanged = previous.get(&slot).filter(|mark| mark.missed_hlc == value).copied();
+            (slot, unchanged.unwrap_or(RepairMark { missed_hlc: value, seen_hlc: clock, seen_at: now }))
         };
         self.marks = marks.into_iter().map(mark).collect();
         self.schedule_marked_slots(effects);

@@ -105,9 +105,9 @@ impl Repair {
             replicas.sort_unstable();
             let is_reachable = !replicas.is_empty() && replicas.iter().all(|&replica| self.is_up(replica));
             match &mut group {
-                None if is_reachable => group = Some((replicas, vec![(slot, mark.clock)])),
+                None if is_reachable => group = Some((replicas, vec![(slot, mark.missed_hlc)])),
                 Some((group_replicas, slots)) if *group_replicas == replicas && slots.len() < LISTS_MAX => {
-                    slots.push((slot, mark.clock));
+                    slots.push((slot, mark.missed_hlc));
                 }
                 _ => {}
             }

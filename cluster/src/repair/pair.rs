@@ -47,7 +47,7 @@ pub(super) struct Pair {
     pub(super) failures: u32,
     pub(super) last_error: Option<RepairError>,
     /// When the peer was last asked to start a session for `requested_slots`.
-    pub(super) requested_at: Option<MonoMicros>,
+    pub(super) session_requested_at: Option<MonoMicros>,
     /// When a session last finished comparing a group of slots, so that they were known to be in sync.
     pub(super) verified_at: Option<MonoMicros>,
     pub(super) completed_sessions: u64,
@@ -70,7 +70,7 @@ impl Pair {
             paused_until: now,
             failures: 0,
             last_error: None,
-            requested_at: None,
+            session_requested_at: None,
             verified_at: None,
             completed_sessions: 0,
             portion_keys_max: PORTION_KEYS_MAX,
@@ -82,7 +82,7 @@ impl Pair {
             self.is_up = true;
             self.failures = 0;
             self.paused_until = MonoMicros(0);
-            self.requested_at = None;
+            self.session_requested_at = None;
         }
     }
 
@@ -96,7 +96,7 @@ impl Pair {
         }
         self.requested_slots.union_with(&slots);
         if self.requested_slots.len() > before {
-            self.requested_at = None;
+            self.session_requested_at = None;
         }
     }
 

@@ -22,13 +22,13 @@ pub(super) struct RateLimiter {
     /// Records per second.
     rate: i64,
     /// The balance, in millionths of a token.
-    tokens: i64,
+    balance: i64,
     refilled_at: MonoMicros,
 }
 
 impl RateLimiter {
     pub(super) fn new(rate: u32, now: MonoMicros) -> RateLimiter {
-        RateLimiter { rate: i64::from(rate.max(1)), tokens: 0, refilled_at: now }
+        RateLimiter { rate: i64::from(rate.max(1)), balance: 0, refilled_at: now }
     }
 
     pub(super) fn set_rate(&mut self, rate: u32) {
@@ -41,8 +41,8 @@ impl RateLimiter {
         self.refilled_at = self.refilled_at.max(now);
         let tokens_per_second = self.rate.saturating_mul(RECORD_COST);
         let capacity = tokens_per_second.saturating_mul(MICROS_PER_SECOND) / BURST_DIVISOR;
-        self.tokens = self.tokens.saturating_add(elapsed.saturating_mul(tokens_per_second)).min(capacity);
-        self.tokens > 0
+        self.balance = self.balance.saturating_add(elapsed.saturating_mul(tokens_per_second)).min(capacity);
+        self.balance > 0
     }
 
     pub(super) fn charge_records(&mut self, count: usize) {
@@ -62,7 +62,7 @@ impl RateLimiter {
             .unwrap_or(i64::MAX)
             .saturating_mul(unit_cost)
             .saturating_mul(MICROS_PER_SECOND);
-        self.tokens = self.tokens.saturating_sub(cost);
+        self.balance = self.balance.saturating_sub(cost);
     }
 }
 

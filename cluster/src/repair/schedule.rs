@@ -27,13 +27,13 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// the request, because its ring did not yet show that the two nodes share the slots.
 const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between calls of [`Repair::tick`] while some work is waiting for the rate limiter.
-const STEP_INTERVAL_BUSY: Duration = Duration::from_millis(20);
+const TICK_INTERVAL_BUSY: Duration = Duration::from_millis(20);
 /// Interval between calls of [`Repair::tick`] at all other times.
-const STEP_INTERVAL_IDLE: Duration = Duration::from_millis(500);
+const TICK_INTERVAL_IDLE: Duration = Duration::from_millis(500);
 
 impl Repair {
     /// Runs everything that is due at `now`. `clock` is this node's hybrid logical clock.
-    pub fn step(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
+    pub fn tick(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
         self.abort_timed_out_work(now, effects);
         self.start_due_sessions(now, clock);
         self.request_sessions(now, effects);
@@ -48,8 +48,8 @@ impl Repair {
     }
 
     /// The maximum delay before the next call of [`tick`](Repair::tick). Calling it earlier is harmless.
-    pub fn next_step_delay(&self) -> Duration {
-        if self.is_throttled { STEP_INTERVAL_BUSY } else { STEP_INTERVAL_IDLE }
+    pub fn next_tick_delay(&self) -> Duration {
+        if self.is_throttled { TICK_INTERVAL_BUSY } else { TICK_INTERVAL_IDLE }
     }
 
     /// Resumes all work that waits only for the rate limiter.
@@ -109,12 +109,13 @@ impl Repair {
     /// session for those slots.
     fn request_sessions(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
         let is_due = |pair: &Pair| {
-            let is_retry_due = pair.requested_at.is_none_or(|at| now.since(at) >= REQUEST_RETRY_INTERVAL);
+            let is_retry_due =
+                pair.session_requested_at.is_none_or(|at| now.since(at) >= REQUEST_RETRY_INTERVAL);
             !pair.is_initiator && pair.is_up && !pair.requested_slots.is_empty() && is_retry_due
         };
         let mut messages = Vec::new();
         for (&peer, pair) in self.pairs.iter_mut().filter(|(_, pair)| is_due(pair)) {
-            pair.requested_at = Some(now);
+            pair.session_requested_at = Some(now);
             messages.push((peer, RepairMessage::RequestSession { runs: pair.requested_slots.runs() }));
         }
         for (peer, message) in messages {
@@ -301,7 +302,7 @@ impl Repair {
             let unverified: Vec<NodeId> =
                 others.copied().filter(|&other| self.verified.get(slot, other) <= mark.seen_hlc).collect();
             if unverified.is_empty() {
-                repaired.push((slot, mark.clock));
+                repaired.push((slot, mark.missed_hlc));
                 continue;
             }
             if !self.ring.replicas(slot).iter().all(|&replica| self.is_up(replica)) {
@@ -309,8 +310,9 @@ impl Repair {
             }
             for peer in unverified {
                 let is_in_progress = self.pairs.get(&peer).and_then(|pair| pair.session.as_ref());
-                let is_in_progress = is_in_progress
-                    .is_some_and(|session| session.started_at > mark.seen_at && session.covers(slot));
+                let is_in_progress = is_in_progress.is_some_and(|session| {
+                    session.started_at > mark.seen_at && session.has_yet_to_complete(slot)
+                });
                 if !is_in_progress {
                     requested.entry(peer).or_default().insert(slot);
                 }

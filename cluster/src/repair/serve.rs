@@ -124,7 +124,7 @@ impl Repair {
         effects: &mut Vec<RepairEffect>,
     ) {
         self.serve_queue.running = self.serve_queue.running.saturating_sub(1);
-        self.totals.served += 1;
+        self.totals.steps_served += 1;
         match &output {
             Some(WorkOutput::Keys { lists, .. }) => {
                 self.rate_limiter.charge_keys(lists.iter().map(Vec::len).sum());

@@ -163,9 +163,9 @@ struct Portion {
     /// A stack of large collections that differ.
     large_keys: Vec<LargeKey>,
     /// Pending element transfers of the current large collection: `true` for a pull, `false` for a push.
-    elements: Vec<(ElementsRequest, bool)>,
+    element_transfers: Vec<(ElementsRequest, bool)>,
     /// The approximate number of keys in the portion, from which the next portion is sized.
-    keys: u64,
+    key_count: u64,
 }
 
 /// An anti-entropy session in progress.
@@ -217,7 +217,7 @@ impl RepairSession {
     }
 
     /// Whether the session has yet to complete `slot`.
-    pub(super) fn covers(&self, slot: Slot) -> bool {
+    pub(super) fn has_yet_to_complete(&self, slot: Slot) -> bool {
         self.remaining.contains(slot)
             || self.portion.as_ref().is_some_and(|portion| portion.slots.contains(slot))
     }
@@ -262,7 +262,7 @@ impl RepairSession {
             self.step = PendingStep::Load { requests, is_second_round };
             return NextAction::Run { local, remote: None };
         }
-        if let Some((request, is_pull)) = portion.elements.pop() {
+        if let Some((request, is_pull)) = portion.element_transfers.pop() {
             rate_limiter.charge_records(1);
             let work = Some(RepairWork::Elements(request.clone()));
             self.step = PendingStep::Elements(request);
@@ -292,7 +292,7 @@ impl RepairSession {
         let unsplit = |run: SlotRun| RangeTask::Split(Split { range: run.prefixes(), parts: 1 });
         let pending_batches = batches(slots.runs().into_iter().map(unsplit));
         let (pulls, pushes) = (TransferQueue::default(), TransferQueue::default());
-        let (large_keys, elements) = (Vec::new(), Vec::new());
+        let (large_keys, element_transfers) = (Vec::new(), Vec::new());
         Some(Portion {
             slots,
             clock,
@@ -301,8 +301,8 @@ impl RepairSession {
             pulls,
             pushes,
             large_keys,
-            elements,
-            keys: 0,
+            element_transfers,
+            key_count: 0,
         })
     }
 
@@ -326,7 +326,7 @@ impl RepairSession {
         let (Some(portion), Some(process_id)) = (self.portion.take(), self.process_id) else {
             return NextAction::Wait;
         };
-        let keys_per_slot = (portion.keys / portion.slots.len() as u64).max(1);
+        let keys_per_slot = (portion.key_count / portion.slots.len() as u64).max(1);
         let slots = usize::try_from(self.portion_keys_max / keys_per_slot).unwrap_or(BLOCK_SLOTS);
         self.portion_slots = slots.clamp(1, BLOCK_SLOTS);
         let clock = portion.peer_clock.unwrap_or_default().min(portion.clock);
@@ -354,7 +354,7 @@ impl RepairSession {
             (PendingStep::ListRemote { ranges, ours }, WorkOutput::Keys { lists, next }) => {
                 self.stats.keys_listed += lists.iter().map(Vec::len).sum::<usize>() as u64;
                 let (covered, rest) = split_at_page_end(&ranges, next);
-                self.requeue(rest);
+                self.requeue_ranges(rest);
                 if lists.len() < covered.len() {
                     return Err(RepairError::UnexpectedResponse);
                 }
@@ -402,7 +402,7 @@ impl RepairSession {
             }
             (PendingStep::ListLocal { ranges }, WorkOutput::Keys { lists, next }) => {
                 let (covered, rest) = split_at_page_end(&ranges, next);
-                self.requeue(rest);
+                self.requeue_ranges(rest);
                 let remote = Some(RepairWork::Keys(covered.clone()));
                 self.step = PendingStep::ListRemote { ranges: covered, ours: lists };
                 Ok(Some(NextAction::Run { local: None, remote }))
@@ -412,8 +412,8 @@ impl RepairSession {
                     // After concurrent writes, the list no longer fits in one page, so retry with smaller
                     // ranges.
                     let (covered, rest) = split_at_page_end(&ranges, Some(next));
-                    self.requeue(rest);
-                    self.requeue(covered);
+                    self.requeue_ranges(rest);
+                    self.requeue_ranges(covered);
                 } else {
                     self.queue_difference(&ranges, &lists, &theirs);
                 }
@@ -494,7 +494,7 @@ impl RepairSession {
             differing_buckets: other_side_digests.diff(&bucket_digests),
             from: ElementId::FIRST,
         };
-        portion.elements = vec![(request.clone(), is_local_smaller), (request, !is_local_smaller)];
+        portion.element_transfers = vec![(request.clone(), is_local_smaller), (request, !is_local_smaller)];
     }
 
     /// Queues the elements that did not fit in the page as the next transfer.
@@ -507,7 +507,7 @@ impl RepairSession {
         match (next, &mut self.portion) {
             (Some(from), _) if from <= request.from => return Err(RepairError::UnexpectedResponse),
             (Some(from), Some(portion)) => {
-                portion.elements.push((ElementsRequest { from, ..request }, is_pull));
+                portion.element_transfers.push((ElementsRequest { from, ..request }, is_pull));
             }
             _ => {}
         }
@@ -529,10 +529,10 @@ impl RepairSession {
             return Err(RepairError::UnexpectedResponse);
         }
         let Some(portion) = &mut self.portion else { return Ok(None) };
-        let is_whole = |split: &Split| split.parts == 1;
-        if splits.iter().all(is_whole) {
+        let is_unsplit = |split: &Split| split.parts == 1;
+        if splits.iter().all(is_unsplit) {
             let keys = ours.iter().zip(theirs).map(|(ours, theirs)| ours.keys.max(theirs.keys));
-            portion.keys = keys.fold(portion.keys, u64::saturating_add);
+            portion.key_count = keys.fold(portion.key_count, u64::saturating_add);
         }
         let tasks = parts.into_iter().zip(ours).zip(theirs);
         let tasks = tasks.filter_map(|((range, &ours), &theirs)| task_for(range, ours, theirs));
@@ -552,7 +552,7 @@ impl RepairSession {
     }
 
     /// Queues the ranges that did not fit in the last page of key lists, so that they are listed next.
-    fn requeue(&mut self, ranges: Vec<PrefixRange>) {
+    fn requeue_ranges(&mut self, ranges: Vec<PrefixRange>) {
         if let Some(portion) = &mut self.portion {
             let tasks = ranges.into_iter().map(|range| RangeTask::List(range, LISTED_KEYS_MAX as u64));
             portion.pending_batches.extend(batches(tasks).into_iter().rev());

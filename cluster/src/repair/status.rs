@@ -31,7 +31,7 @@ pub struct RepairTotals {
     /// Ranges whose digests were compared in the sessions that this node initiated.
     pub ranges_compared: u64,
     /// Steps (single operations on this node's store) that this node ran at the request of peers.
-    pub served: u64,
+    pub steps_served: u64,
     /// Slots whose orphaned rows this node has handed off to the slots' replicas.
     pub orphaned_slots: u64,
 }

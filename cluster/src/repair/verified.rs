@@ -21,7 +21,7 @@ use crate::node::NodeId;
 use crate::ring::Ring;
 use crate::wire::{Malformed, Reader};
 
-const VERSION: u8 = 1;
+const FORMAT: u8 = 1;
 /// Size of one entry of the persisted record, in bytes.
 const ENTRY_BYTES: usize = 8 + 2 + 2 + 8;
 
@@ -111,7 +111,7 @@ impl VerifiedTimes {
     pub fn encode(&self) -> Vec<u8> {
         let count: usize = self.0.values().map(Vec::len).sum();
         let mut out = Vec::with_capacity(5 + count * ENTRY_BYTES);
-        out.push(VERSION);
+        out.push(FORMAT);
         out.extend_from_slice(&u32::try_from(count).unwrap_or(u32::MAX).to_le_bytes());
         for (peer, runs) in &self.0 {
             for (run, clock) in runs {
@@ -127,7 +127,7 @@ impl VerifiedTimes {
     /// Decodes a metadata record that spans all of `bytes`.
     pub fn decode(bytes: &[u8]) -> Result<VerifiedTimes, Malformed> {
         let mut reader = Reader::new(bytes);
-        if reader.u8()? != VERSION {
+        if reader.u8()? != FORMAT {
             return Err(Malformed);
         }
         let count = reader.u32()?;

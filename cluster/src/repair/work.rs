@@ -45,15 +45,15 @@ pub struct Split {
 impl Split {
     /// The subranges in ascending order. Together they cover `range`.
     pub fn iter(self) -> impl Iterator<Item = PrefixRange> {
-        parts_of(self.range, u64::from(self.parts.max(1)))
+        divide_range(self.range, u64::from(self.parts.max(1)))
     }
 }
 
 /// Divides `range` into `count` ascending subranges of equal length, up to rounding.
-pub(super) fn parts_of(range: PrefixRange, parts: u64) -> impl Iterator<Item = PrefixRange> {
+pub(super) fn divide_range(range: PrefixRange, count: u64) -> impl Iterator<Item = PrefixRange> {
     let length = range.end - range.from;
-    let boundary = move |part: u64| range.from + length * part / parts;
-    (0..parts).map(move |part| PrefixRange { from: boundary(part), end: boundary(part + 1) })
+    let boundary = move |index: u64| range.from + length * index / count;
+    (0..count).map(move |index| PrefixRange { from: boundary(index), end: boundary(index + 1) })
 }
 
 /// The summary of one key in the list that [`RepairWork::Keys`] produces.
@@ -206,8 +206,8 @@ impl RepairWork {
     pub fn run(&self, store: &impl ReplicaStore) -> Result<WorkOutput, StorageError> {
         match self {
             RepairWork::Digests(splits) => {
-                let parts: Vec<PrefixRange> = splits.iter().flat_map(|split| split.iter()).collect();
-                store.digests(&parts).map(WorkOutput::Digests)
+                let subranges: Vec<PrefixRange> = splits.iter().flat_map(|split| split.iter()).collect();
+                store.digests(&subranges).map(WorkOutput::Digests)
             }
             RepairWork::Keys(ranges) => list_keys(store.inner(), ranges),
             RepairWork::BucketDigests(key) => {

@@ -10,7 +10,7 @@ pub struct Coverage {
     /// Slots that have a preference list.
     pub assigned: u32,
     /// Slots with a live majority of replicas.
-    pub ok: u32,
+    pub majority: u32,
     /// Slots that keep their majority if any one more replica fails.
     pub redundant: u32,
     /// Slots with a live replica but no majority, which are available only at consistency level ONE.
@@ -23,7 +23,7 @@ impl Coverage {
     /// Whether every slot has a live majority.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.ok == u32::from(SLOTS)
+        self.majority == u32::from(SLOTS)
     }
 
     /// Whether every slot keeps its majority if any one more node fails.
@@ -46,7 +46,7 @@ impl Ring {
             match live {
                 0 => coverage.lost += slots,
                 live if live < needed => coverage.minority += slots,
-                _ => coverage.ok += slots,
+                _ => coverage.majority += slots,
             }
             coverage.redundant += if live > needed { slots } else { 0 };
         }
@@ -67,11 +67,11 @@ mod tests {
     #[test]
     fn three_nodes_tolerate_one_failure_but_not_two() {
         let all = u32::from(SLOTS);
-        let healthy = Coverage { assigned: all, ok: all, redundant: all, ..Coverage::default() };
+        let healthy = Coverage { assigned: all, majority: all, redundant: all, ..Coverage::default() };
         assert_eq!(coverage(3, &[]), healthy);
         assert_eq!(coverage(3, &[2]), Coverage { redundant: 0, ..healthy });
-        assert_eq!(coverage(3, &[2, 3]), Coverage { ok: 0, redundant: 0, minority: all, ..healthy });
-        assert_eq!(coverage(3, &[1, 2, 3]), Coverage { ok: 0, redundant: 0, lost: all, ..healthy });
+        assert_eq!(coverage(3, &[2, 3]), Coverage { majority: 0, redundant: 0, minority: all, ..healthy });
+        assert_eq!(coverage(3, &[1, 2, 3]), Coverage { majority: 0, redundant: 0, lost: all, ..healthy });
     }
 
     #[test]
@@ -87,7 +87,7 @@ mod tests {
     fn availability_differs_per_slot_in_a_larger_ring() {
         let (one_down, two_down) = (coverage(6, &[2]), coverage(6, &[2, 3]));
         assert!(one_down.is_complete() && !one_down.tolerates_one_failure() && one_down.redundant > 0);
-        assert!(two_down.minority > 0 && two_down.ok > 0 && two_down.lost == 0);
-        assert_eq!(two_down.ok + two_down.minority, u32::from(SLOTS));
+        assert!(two_down.minority > 0 && two_down.majority > 0 && two_down.lost == 0);
+        assert_eq!(two_down.majority + two_down.minority, u32::from(SLOTS));
     }
 }

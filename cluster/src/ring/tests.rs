@@ -50,7 +50,7 @@ fn primary_load_is_balanced_within_the_design_bounds() {
 }
 
 #[test]
-fn every_member_is_primary_for_a_slot_up_to_a_thousand_nodes() {
+fn every_member_is_primary_for_a_slot_in_clusters_of_up_to_a_thousand_nodes() {
     for nodes in [1, 2, 3, 6, 12, 50, 300, 1_000] {
         let ring = Ring::build(&members(1, nodes), 3);
         let primaries: BTreeSet<NodeId> =
@@ -60,7 +60,7 @@ fn every_member_is_primary_for_a_slot_up_to_a_thousand_nodes() {
 }
 
 #[test]
-fn preference_lists_have_distinct_nodes_and_all_nodes_of_a_small_cluster() {
+fn preference_lists_have_no_duplicates_and_contain_all_nodes_of_a_small_cluster() {
     for nodes in [1, 2, 3, 5, 9] {
         let ring = Ring::build(&members(2, nodes), 3);
         for slot in 0..SLOTS {

@@ -215,11 +215,11 @@ mod tests {
     const LENGTH: usize = UNCHUNKED_BYTES_MAX + 10;
 
     /// Applies `rmw` with timestamp `hlc`. Returns the new record and the size of the row's payload.
-    fn after(record: &Record, rmw: &Rmw<'_>, hlc: u64) -> (Record, usize) {
-        after_at(record, rmw, hlc, NOW)
+    fn record_after(record: &Record, rmw: &Rmw<'_>, hlc: u64) -> (Record, usize) {
+        record_after_at(record, rmw, hlc, NOW)
     }
 
-    fn after_at(record: &Record, rmw: &Rmw<'_>, hlc: u64, now: UnixMillis) -> (Record, usize) {
+    fn record_after_at(record: &Record, rmw: &Rmw<'_>, hlc: u64, now: UnixMillis) -> (Record, usize) {
         let Some(row) = apply(rmw, record, now, 1).unwrap().row else { return (record.clone(), 0) };
         let bytes = if let NewBody::Value(bytes, _) = &row.body { bytes.len() } else { 0 };
         let version = Version { hlc: Hlc(hlc), node: 1 };
@@ -327,7 +327,7 @@ mod tests {
                         (model, expiry) = (Vec::new(), None);
                     }
                 } else {
-                    record = after_at(&record, &rmw, hlc, now).0;
+                    record = record_after_at(&record, &rmw, hlc, now).0;
                 }
                 let visible = record.view(now).map(|view| view.text().unwrap().into_owned());
                 prop_assert!(visible.unwrap_or_default() == model, "after {step:?}");
@@ -342,12 +342,17 @@ mod tests {
 
     #[test]
     fn an_edit_of_a_long_string_writes_one_chunk() {
-        let (record, bytes) = after(&string(&[1; LENGTH], 1), &Rmw::SetBit { offset: 9, bit: true }, 2);
+        let (record, bytes) =
+            record_after(&string(&[1; LENGTH], 1), &Rmw::SetBit { offset: 9, bit: true }, 2);
         assert!(bytes > LENGTH, "the first edit splits the whole string into chunks");
-        let (record, bytes) = after(&record, &Rmw::Append { value: b"x", bytes_max: u64::MAX }, 3);
+        let (record, bytes) = record_after(&record, &Rmw::Append { value: b"x", bytes_max: u64::MAX }, 3);
         assert!((1..2 * CHUNK_BYTES).contains(&bytes), "{bytes}");
-        assert_eq!(after(&record, &Rmw::SetBit { offset: 9, bit: true }, 4).1, 0, "the bit is already set");
-        let (far, bytes) = after(&record, &Rmw::SetBit { offset: 1 << 32, bit: true }, 4);
+        assert_eq!(
+            record_after(&record, &Rmw::SetBit { offset: 9, bit: true }, 4).1,
+            0,
+            "the bit is already set"
+        );
+        let (far, bytes) = record_after(&record, &Rmw::SetBit { offset: 1 << 32, bit: true }, 4);
         assert!((1..2 * CHUNK_BYTES).contains(&bytes) && visible(&far).len() == (1 << 29) + 1, "{bytes}");
     }
 
@@ -359,9 +364,9 @@ mod tests {
             Rmw::Expire { at: UnixMillis(2_000), condition: ExpireCondition::Always },
         ];
         let unchunked = string(&[1; LENGTH], 1);
-        let (chunked, _) = after(&unchunked, &Rmw::SetBit { offset: 0, bit: true }, 2);
+        let (chunked, _) = record_after(&unchunked, &Rmw::SetBit { offset: 0, bit: true }, 2);
         for common in [unchunked, chunked.clone()] {
-            let sides = [0, 1, 2].map(|side| after(&common, &rmws[side], 3 + side as u64).0);
+            let sides = [0, 1, 2].map(|side| record_after(&common, &rmws[side], 3 + side as u64).0);
             let merged = sides[0].merge(&sides[1]).merge(&sides[2]);
             assert_eq!(merged, sides[2].merge(&sides[1]).merge(&sides[0]));
             assert_eq!((&visible(&merged)[9..12], &visible(&merged)[LENGTH..]), (&b"one"[..], &b"other"[..]));
@@ -371,12 +376,12 @@ mod tests {
             );
         }
         // One side of the partition appends to the chunked string while the other side overwrites it.
-        let (appended, _) = after(&chunked, &rmws[1], 4);
+        let (appended, _) = record_after(&chunked, &rmws[1], 4);
         let merged = chunked.merge(&string(&[2; LENGTH], 3)).merge(&appended);
         let expected =
             [vec![2; LENGTH / CHUNK_BYTES * CHUNK_BYTES], vec![1; LENGTH % CHUNK_BYTES], b"other".to_vec()];
         assert!(visible(&merged) == expected.concat());
-        let (merged, _) = after(&merged, &Rmw::Append { value: b"!", bytes_max: u64::MAX }, 5);
+        let (merged, _) = record_after(&merged, &Rmw::Append { value: b"!", bytes_max: u64::MAX }, 5);
         assert!(visible(&merged) == [&expected.concat()[..], b"!"].concat());
         // One side appends to the chunked string while the other side deletes it.
         let deleted = Record::from_register(Version { hlc: Hlc(3), node: 1 }, None, None);
@@ -386,7 +391,8 @@ mod tests {
 
     #[test]
     fn setbit_at_a_large_offset_of_a_new_key_writes_one_chunk() {
-        let (record, bytes) = after(&Record::ABSENT, &Rmw::SetBit { offset: u32::MAX.into(), bit: true }, 1);
+        let (record, bytes) =
+            record_after(&Record::ABSENT, &Rmw::SetBit { offset: u32::MAX.into(), bit: true }, 1);
         assert!((1..2 * CHUNK_BYTES).contains(&bytes));
         assert_eq!(
             (record.is_live(NOW), record.kind(NOW), record.text(NOW).unwrap().len()),
@@ -398,7 +404,7 @@ mod tests {
     fn chunks_expire_with_their_string() {
         let version = |hlc| Version { hlc: Hlc(hlc), node: 1 };
         let string = Record::from_register(version(1), Some(UnixMillis(2_000)), Some(&[1; LENGTH]));
-        let (chunked, _) = after(&string, &Rmw::SetBit { offset: 0, bit: true }, 2);
+        let (chunked, _) = record_after(&string, &Rmw::SetBit { offset: 0, bit: true }, 2);
         assert_eq!((chunked.expiry(NOW), chunked.kind(NOW)), (Some(UnixMillis(2_000)), None));
         let after_expiry = UnixMillis(2_000);
         assert!(!chunked.is_live(after_expiry) && chunked.view(after_expiry).is_none());
@@ -410,7 +416,7 @@ mod tests {
         for key in [&chunked, &string] {
             let row = apply(&Rmw::Collection { commands: &add }, key, after_expiry, 1).unwrap().row.unwrap();
             let set = key.merge(&Record::from_row(&row.to_row(KeyRef::new(0, b"k"), version(3))));
-            let (set, _) = after_at(
+            let (set, _) = record_after_at(
                 &set,
                 &Rmw::Expire { at: UnixMillis(9_000), condition: ExpireCondition::Always },
                 4,

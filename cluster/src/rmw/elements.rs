@@ -385,8 +385,8 @@ mod tests {
                 let result = apply_step(step, &record, UnixMillis(now), Dot { event: version.hlc.0, actor: 1 });
                 match expected(model.clone(), step, now) {
                     None => {
-                        let is_text = matches!((step, &model), (Step::Increment, Some((Value::String(_), _))));
-                        let error = if is_text { RmwError::NotAnInteger } else { RmwError::WrongType };
+                        let is_non_integer_string = matches!((step, &model), (Step::Increment, Some((Value::String(_), _))));
+                        let error = if is_non_integer_string { RmwError::NotAnInteger } else { RmwError::WrongType };
                         prop_assert_eq!(result, Err(error), "{:?} of {:?}", step, model);
                     }
                     Some(new) => {
@@ -500,10 +500,10 @@ mod tests {
         let mut add_member = Vec::new();
         put_command(&mut add_member, b"sadd", [&b"a"[..]].into_iter());
         let (sketch, _) = pfadd(&Record::ABSENT, &[b"a"], 1, 2, now);
-        let mut both = Vec::new();
-        put_command(&mut both, b"pfadd", [].into_iter());
-        both.extend_from_slice(&add_member);
-        let effect = apply(&Rmw::Collection { commands: &both }, &Record::ABSENT, now, 1).unwrap();
+        let mut pfadd_then_sadd = Vec::new();
+        put_command(&mut pfadd_then_sadd, b"pfadd", [].into_iter());
+        pfadd_then_sadd.extend_from_slice(&add_member);
+        let effect = apply(&Rmw::Collection { commands: &pfadd_then_sadd }, &Record::ABSENT, now, 1).unwrap();
         assert_eq!(
             effect.reply,
             RmwReply::Replies(vec![Ok(CollectionReply::Integer(1)), Err(CollectionError::WRONG_TYPE)])

@@ -227,7 +227,7 @@ impl Rmw<'_> {
     }
 
     /// The length of the RMW's payload in bytes, or 0 if it has none.
-    pub fn value_len(&self) -> usize {
+    pub fn payload_len(&self) -> usize {
         match self {
             Rmw::Set { value, .. }
             | Rmw::SetIfVersion { value, .. }
@@ -402,7 +402,7 @@ pub enum SiblingAlert {
     Many { siblings: usize },
     /// The number of siblings reached [`SIBLINGS_MAX`], or their total size exceeded [`SIBLINGS_BYTES_MAX`],
     /// so only the newest was kept.
-    Merged {
+    OnlyNewestKept {
         /// The number of siblings dropped.
         dropped: usize,
     },

@@ -139,7 +139,7 @@ impl<'a> SiblingMerge<'a> {
         if let Some(plain) = self.plain {
             self.set.observe(plain);
         }
-        Some(SiblingAlert::Merged { dropped: siblings - 1 })
+        Some(SiblingAlert::OnlyNewestKept { dropped: siblings - 1 })
     }
 }
 

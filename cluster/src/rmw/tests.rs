@@ -49,7 +49,7 @@ fn run(rmw: Rmw<'_>, record: &Record) -> RmwEffect {
 
 /// Applies `rmw` and gives its row a version above all versions in `record`. Returns the new record and the
 /// reply.
-fn after(rmw: Rmw<'_>, record: &Record) -> (Record, RmwReply) {
+fn record_after(rmw: Rmw<'_>, record: &Record) -> (Record, RmwReply) {
     let effect = run(rmw, record);
     let new_version = Version { hlc: Hlc(record.newest_version().hlc.0 + 1), node: 1 };
     let merged = match &effect.row {
@@ -89,7 +89,7 @@ fn set(condition: SetCondition, expiry: ExpiryChange, get: bool) -> Rmw<'static>
 fn set_nx_writes_only_absent_and_expired_keys() {
     let nx = set(SetCondition::Nx, ExpiryChange::Clear, false);
     for record in [Record::ABSENT, expired(), Record::from_register(version(5), None, None)] {
-        let (record, reply) = after(nx, &record);
+        let (record, reply) = record_after(nx, &record);
         assert_eq!((visible(&record), reply), (live(b"new", None), RmwReply::Done));
     }
     for record in [string(b"", None), counter(None)] {
@@ -103,19 +103,19 @@ fn set_xx_writes_only_live_keys() {
     let xx = set(SetCondition::Xx, ExpiryChange::At(SOON), false);
     assert_eq!(run(xx, &Record::ABSENT), RmwEffect::reply_only(RmwReply::Nil));
     assert_eq!(run(xx, &expired()), RmwEffect::reply_only(RmwReply::Nil));
-    let (record, reply) = after(xx, &counter(None));
+    let (record, reply) = record_after(xx, &counter(None));
     assert_eq!((visible(&record), reply), (live(b"new", Some(SOON)), RmwReply::Done));
 }
 
 #[test]
 fn set_get_returns_the_old_value_whether_or_not_it_writes() {
     let get = |condition| set(condition, ExpiryChange::Clear, true);
-    let (record, reply) = after(get(SetCondition::Always), &string(b"old", Some(SOON)));
+    let (record, reply) = record_after(get(SetCondition::Always), &string(b"old", Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"new", None), bytes(b"old")));
-    assert_eq!(after(get(SetCondition::Always), &Record::ABSENT).1, RmwReply::Nil);
+    assert_eq!(record_after(get(SetCondition::Always), &Record::ABSENT).1, RmwReply::Nil);
     let rejected = run(get(SetCondition::Nx), &counter(None));
     assert_eq!(rejected, RmwEffect::reply_only(bytes(b"17")));
-    let (record, reply) = after(get(SetCondition::Nx), &Record::ABSENT);
+    let (record, reply) = record_after(get(SetCondition::Nx), &Record::ABSENT);
     assert_eq!((visible(&record), reply), (live(b"new", None), RmwReply::Nil));
     assert_eq!(run(get(SetCondition::Xx), &Record::ABSENT), RmwEffect::reply_only(RmwReply::Nil));
 }
@@ -123,8 +123,8 @@ fn set_get_returns_the_old_value_whether_or_not_it_writes() {
 #[test]
 fn keepttl_keeps_a_live_expiry_and_does_not_revive_a_past_one() {
     let keep = set(SetCondition::Always, ExpiryChange::Keep, false);
-    assert_eq!(visible(&after(keep, &string(b"old", Some(SOON))).0), live(b"new", Some(SOON)));
-    assert_eq!(visible(&after(keep, &expired()).0), live(b"new", None));
+    assert_eq!(visible(&record_after(keep, &string(b"old", Some(SOON))).0), live(b"new", Some(SOON)));
+    assert_eq!(visible(&record_after(keep, &expired()).0), live(b"new", None));
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn set_with_a_past_expiry_deletes() {
 
 #[test]
 fn getdel_returns_the_value_and_deletes_the_key() {
-    let (record, reply) = after(Rmw::GetDelete, &counter(Some(SOON)));
+    let (record, reply) = record_after(Rmw::GetDelete, &counter(Some(SOON)));
     assert_eq!((visible(&record), reply), (None, bytes(b"17")));
     assert_eq!(run(Rmw::GetDelete, &Record::ABSENT), RmwEffect::reply_only(RmwReply::Nil));
 }
@@ -145,10 +145,13 @@ fn getdel_returns_the_value_and_deletes_the_key() {
 #[test]
 fn getex_changes_only_the_expiry() {
     let getex = |expiry| Rmw::GetExpire { expiry };
-    let (record, reply) = after(getex(ExpiryChange::At(SOON)), &counter(None));
+    let (record, reply) = record_after(getex(ExpiryChange::At(SOON)), &counter(None));
     assert_eq!((visible(&record), reply), (live(b"17", Some(SOON)), bytes(b"17")));
-    assert_eq!(visible(&after(getex(ExpiryChange::Clear), &string(b"v", Some(SOON))).0), live(b"v", None));
-    assert_eq!(visible(&after(getex(ExpiryChange::At(NOW)), &string(b"v", None)).0), None);
+    assert_eq!(
+        visible(&record_after(getex(ExpiryChange::Clear), &string(b"v", Some(SOON))).0),
+        live(b"v", None)
+    );
+    assert_eq!(visible(&record_after(getex(ExpiryChange::At(NOW)), &string(b"v", None)).0), None);
     for unchanged in [getex(ExpiryChange::Keep), getex(ExpiryChange::At(SOON))] {
         assert_eq!(run(unchanged, &string(b"v", Some(SOON))).row, None);
     }
@@ -157,21 +160,21 @@ fn getex_changes_only_the_expiry() {
 
 #[test]
 fn append_concatenates_and_keeps_the_expiry() {
-    let (record, reply) = after(append(b"lo"), &string(b"hel", Some(SOON)));
+    let (record, reply) = record_after(append(b"lo"), &string(b"hel", Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"hello", Some(SOON)), RmwReply::Integer(5)));
-    let (record, reply) = after(append(b"0"), &counter(None));
+    let (record, reply) = record_after(append(b"0"), &counter(None));
     assert_eq!((visible(&record), reply), (live(b"170", None), RmwReply::Integer(3)));
-    let (record, reply) = after(append(b""), &Record::ABSENT);
+    let (record, reply) = record_after(append(b""), &Record::ABSENT);
     assert_eq!((visible(&record), reply), (live(b"", None), RmwReply::Integer(0)));
 }
 
 #[test]
 fn setrange_overwrites_and_pads() {
-    let (record, reply) = after(set_range(6, b"Redis"), &string(b"Hello World", Some(SOON)));
+    let (record, reply) = record_after(set_range(6, b"Redis"), &string(b"Hello World", Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"Hello Redis", Some(SOON)), RmwReply::Integer(11)));
-    let (record, reply) = after(set_range(2, b"x"), &Record::ABSENT);
+    let (record, reply) = record_after(set_range(2, b"x"), &Record::ABSENT);
     assert_eq!((visible(&record), reply), (live(b"\0\0x", None), RmwReply::Integer(3)));
-    assert_eq!(visible(&after(set_range(1, b"8"), &counter(None)).0), live(b"18", None));
+    assert_eq!(visible(&record_after(set_range(1, b"8"), &counter(None)).0), live(b"18", None));
     for record in [Record::ABSENT, string(b"abc", None)] {
         let length = visible(&record).map_or(0, |(value, _)| value.len() as i64);
         let effect = run(set_range(u64::MAX, b""), &record);
@@ -201,23 +204,26 @@ fn strings_grow_up_to_the_request_limit_and_never_past_the_global_limit() {
 #[test]
 fn string_encodings_match_redis() {
     let edits = [append(b""), set_range(0, b"1"), Rmw::SetBit { offset: 3, bit: true }];
-    let raw = after(edits[1], &Record::ABSENT).0;
-    for record in edits.map(|edit| after(edit, &string(b"17", Some(SOON))).0) {
+    let raw = record_after(edits[1], &Record::ABSENT).0;
+    for record in edits.map(|edit| record_after(edit, &string(b"17", Some(SOON))).0) {
         assert_eq!(record.encoding(NOW), Some(StringEncoding::Raw));
         for preserving in [Rmw::Persist, Rmw::Expire { at: LATER, condition: ExpireCondition::Always }] {
-            assert_eq!(after(preserving, &record).0.encoding(NOW), Some(StringEncoding::Raw));
+            assert_eq!(record_after(preserving, &record).0.encoding(NOW), Some(StringEncoding::Raw));
         }
-        assert_eq!(after(Rmw::Add { delta: 1 }, &record).0.encoding(NOW), None);
-        assert_eq!(after(Rmw::AddFloat { delta: b"1" }, &record).0.encoding(NOW), Some(StringEncoding::Text));
+        assert_eq!(record_after(Rmw::Add { delta: 1 }, &record).0.encoding(NOW), None);
         assert_eq!(
-            after(set(SetCondition::Always, ExpiryChange::Keep, false), &record).0.encoding(NOW),
+            record_after(Rmw::AddFloat { delta: b"1" }, &record).0.encoding(NOW),
+            Some(StringEncoding::Text)
+        );
+        assert_eq!(
+            record_after(set(SetCondition::Always, ExpiryChange::Keep, false), &record).0.encoding(NOW),
             None
         );
     }
     // Nothing is written if neither the value nor its encoding changes.
     assert_eq!([run(edits[0], &raw).row, run(edits[2], &raw).row], [None, None]);
     assert_eq!(
-        after(append(b"17"), &Record::ABSENT).0.encoding(NOW),
+        record_after(append(b"17"), &Record::ABSENT).0.encoding(NOW),
         None,
         "APPEND to an absent key acts like SET"
     );
@@ -226,13 +232,13 @@ fn string_encodings_match_redis() {
 #[test]
 fn setbit_counts_from_the_most_significant_bit() {
     let bit = |offset, bit| Rmw::SetBit { offset, bit };
-    let (record, reply) = after(bit(7, true), &Record::ABSENT);
+    let (record, reply) = record_after(bit(7, true), &Record::ABSENT);
     assert_eq!((visible(&record), reply), (live(b"\x01", None), RmwReply::Integer(0)));
-    let (record, reply) = after(bit(7, false), &record);
+    let (record, reply) = record_after(bit(7, false), &record);
     assert_eq!((visible(&record), reply), (live(b"\0", None), RmwReply::Integer(1)));
-    assert_eq!(visible(&after(bit(17, false), &record).0), live(b"\0\0\0", None));
+    assert_eq!(visible(&record_after(bit(17, false), &record).0), live(b"\0\0\0", None));
     assert_eq!(run(bit(3, false), &record), RmwEffect::reply_only(RmwReply::Integer(0)));
-    assert_eq!(visible(&after(bit(6, true), &string(b"a", Some(SOON))).0), live(b"c", Some(SOON)));
+    assert_eq!(visible(&record_after(bit(6, true), &string(b"a", Some(SOON))).0), live(b"c", Some(SOON)));
 }
 
 #[test]
@@ -247,7 +253,7 @@ fn bitfield_extends_the_string_to_the_last_written_field() {
     };
     let replies = |replies| RmwReply::Replies(vec![Ok(CollectionReply::Array(replies))]);
     let set = steps(&[(BitAction::Set, 4, 1), (BitAction::Get, 90, 0), (BitAction::Set, 14, 99)]);
-    let (record, reply) = after(Rmw::BitField { steps: &set }, &string(b"\xff", Some(SOON)));
+    let (record, reply) = record_after(Rmw::BitField { steps: &set }, &string(b"\xff", Some(SOON)));
     assert_eq!(
         reply,
         replies(vec![CollectionReply::Integer(15), CollectionReply::Integer(0), CollectionReply::Nil])
@@ -267,7 +273,7 @@ fn bitfield_extends_the_string_to_the_last_written_field() {
 
 #[test]
 fn add_updates_only_the_cell_of_its_actor() {
-    let (record, reply) = after(Rmw::Add { delta: 5 }, &counter(Some(SOON)));
+    let (record, reply) = record_after(Rmw::Add { delta: 5 }, &counter(Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"22", Some(SOON)), RmwReply::Integer(22)));
     let row = run(Rmw::Add { delta: 5 }, &counter(None)).row.unwrap();
     assert_eq!(row.cell, Cell::Counter { actor: ACTOR });
@@ -284,13 +290,13 @@ fn add_starts_a_cell_on_the_current_base() {
     ] {
         let row = run(Rmw::Add { delta: -2 }, &record).row.unwrap();
         assert_eq!(row.body, NewBody::Counter { base, sum: -2 });
-        assert_eq!(after(Rmw::Add { delta: -2 }, &record).1, RmwReply::Integer(-2));
+        assert_eq!(record_after(Rmw::Add { delta: -2 }, &record).1, RmwReply::Integer(-2));
     }
 }
 
 #[test]
 fn add_to_an_expired_key_starts_a_register() {
-    let (record, reply) = after(Rmw::Add { delta: 3 }, &expired());
+    let (record, reply) = record_after(Rmw::Add { delta: 3 }, &expired());
     assert_eq!((visible(&record), reply), (live(b"3", None), RmwReply::Integer(3)));
     assert_eq!(run(Rmw::Add { delta: 3 }, &expired()).row.unwrap().cell, Cell::Register);
 }
@@ -309,10 +315,10 @@ fn add_rejects_non_integers_and_overflow() {
 #[test]
 fn add_float_writes_text_and_keeps_the_expiry() {
     let add = |delta| Rmw::AddFloat { delta };
-    let (record, reply) = after(add(b"0.1"), &string(b"10.50", Some(SOON)));
+    let (record, reply) = record_after(add(b"0.1"), &string(b"10.50", Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"10.6", Some(SOON)), bytes(b"10.6")));
-    assert_eq!(after(add(b"0.5"), &counter(None)).1, bytes(b"17.5"));
-    assert_eq!(after(add(b"5.0e3"), &Record::ABSENT).1, bytes(b"5000"));
+    assert_eq!(record_after(add(b"0.5"), &counter(None)).1, bytes(b"17.5"));
+    assert_eq!(record_after(add(b"5.0e3"), &Record::ABSENT).1, bytes(b"5000"));
     let rejected = |record: &Record, delta| apply(&Rmw::AddFloat { delta }, record, NOW, ACTOR).unwrap_err();
     assert_eq!(rejected(&string(b"abc", None), b"1"), RmwError::NotAFloat);
     assert_eq!(rejected(&string(b"", None), b"1"), RmwError::NotAFloat);
@@ -323,7 +329,7 @@ fn add_float_writes_text_and_keeps_the_expiry() {
 #[test]
 fn delete_reports_whether_the_key_existed() {
     for record in [string(b"v", None), counter(Some(SOON))] {
-        let (record, reply) = after(Rmw::Delete, &record);
+        let (record, reply) = record_after(Rmw::Delete, &record);
         assert_eq!((visible(&record), reply), (None, RmwReply::Integer(1)));
     }
     for record in [Record::ABSENT, expired(), Record::from_register(version(5), None, None)] {
@@ -336,10 +342,10 @@ fn delete_reports_whether_the_key_existed() {
 fn conditional_deletes_preserve_concurrent_writes() {
     let at = |hlc| Rmw::DeleteIfVersion { version: version(hlc) };
     assert_eq!(run(at(5), &counter(None)).reply, RmwReply::Integer(0));
-    assert_eq!(visible(&after(at(6), &counter(None)).0), None);
+    assert_eq!(visible(&record_after(at(6), &counter(None)).0), None);
     assert_eq!(run(at(6), &Record::ABSENT).reply, RmwReply::Integer(0));
     let equal = |value| Rmw::DeleteIfEqual { value };
-    assert_eq!(visible(&after(equal(b"17"), &counter(None)).0), None);
+    assert_eq!(visible(&record_after(equal(b"17"), &counter(None)).0), None);
     assert_eq!(run(equal(b"16"), &counter(None)), RmwEffect::reply_only(RmwReply::Integer(0)));
     assert_eq!(run(equal(b""), &Record::ABSENT).reply, RmwReply::Integer(0));
 }
@@ -357,7 +363,7 @@ fn expire_honors_its_conditions() {
         (Some(LATER), vec![Always, Xx, Lt, XxLt]),
     ] {
         for condition in [Always, Nx, Xx, Gt, Lt, XxLt] {
-            let (record, reply) = after(Rmw::Expire { at: SOON, condition }, &string(b"v", current));
+            let (record, reply) = record_after(Rmw::Expire { at: SOON, condition }, &string(b"v", current));
             let is_satisfied = allowed.contains(&condition);
             assert_eq!(reply, RmwReply::Integer(i64::from(is_satisfied)), "{current:?} {condition:?}");
             assert_eq!(visible(&record), live(b"v", if is_satisfied { Some(SOON) } else { current }));
@@ -368,15 +374,15 @@ fn expire_honors_its_conditions() {
 #[test]
 fn expire_in_the_past_deletes_and_expire_of_an_absent_key_does_nothing() {
     let expire = |at| Rmw::Expire { at, condition: ExpireCondition::Always };
-    let (record, reply) = after(expire(NOW), &string(b"v", None));
+    let (record, reply) = record_after(expire(NOW), &string(b"v", None));
     assert_eq!((visible(&record), reply), (None, RmwReply::Integer(1)));
     assert_eq!(run(expire(SOON), &Record::ABSENT), RmwEffect::reply_only(RmwReply::Integer(0)));
-    assert_eq!(visible(&after(expire(SOON), &counter(None)).0), live(b"17", Some(SOON)));
+    assert_eq!(visible(&record_after(expire(SOON), &counter(None)).0), live(b"17", Some(SOON)));
 }
 
 #[test]
 fn persist_removes_an_expiry_once() {
-    let (record, reply) = after(Rmw::Persist, &counter(Some(SOON)));
+    let (record, reply) = record_after(Rmw::Persist, &counter(Some(SOON)));
     assert_eq!((visible(&record), reply), (live(b"17", None), RmwReply::Integer(1)));
     for record in [record, Record::ABSENT, expired()] {
         assert_eq!(run(Rmw::Persist, &record), RmwEffect::reply_only(RmwReply::Integer(0)));
@@ -481,7 +487,7 @@ proptest! {
             let rmw = build_rmw(kind, &value, number, expiry, get);
             if let Ok(effect) = apply(&rmw, &record, NOW, ACTOR) {
                 model = model_after(model, &rmw, &effect.reply);
-                record = after(rmw, &record).0;
+                record = record_after(rmw, &record).0;
             }
             prop_assert_eq!(visible(&record), model.clone(), "after {:?}", rmw);
         }

@@ -44,7 +44,7 @@ const STEP_GAP_MAX: Duration = Duration::from_secs(10);
 /// this node crashes, it loses only the downtime that has accrued since the last save.
 const SAVES_PER_GRACE: u32 = 72;
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
-const VERSION: u8 = 1;
+const FORMAT: u8 = 1;
 /// Maximum number of entries in the persisted record.
 const DOWNTIMES_MAX: usize = crate::topology::MEMBERS_MAX;
 
@@ -183,7 +183,7 @@ impl DowntimeTracker {
     /// Encodes the downtimes as `version u8 = 1 | count u16 × { member, incarnation, milliseconds: u64 }`.
     /// Integers are little-endian, and the entries are sorted by member.
     fn encode(&self) -> Vec<u8> {
-        let mut out = vec![VERSION];
+        let mut out = vec![FORMAT];
         put_count(&mut out, self.downtimes.len());
         for (member, Downtime { incarnation, duration }) in &self.downtimes {
             let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -220,7 +220,7 @@ fn may_expire(
 
 fn decode(bytes: &[u8]) -> Result<BTreeMap<NodeId, Downtime>, Malformed> {
     let mut reader = Reader::new(bytes);
-    if reader.u8()? != VERSION {
+    if reader.u8()? != FORMAT {
         return Err(Malformed);
     }
     let downtimes = reader.list(DOWNTIMES_MAX, |reader| {

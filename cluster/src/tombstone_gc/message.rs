@@ -13,7 +13,7 @@ use gyre_storage::{Hlc, SLOTS, Slot};
 use crate::wire::{Malformed, Reader, put_count};
 
 /// Maximum number of slot ranges per message, which keeps a message under 32 KiB.
-const REPORTS_MAX: usize = 1_024;
+const RANGES_PER_MESSAGE_MAX: usize = 1_024;
 
 /// A replica's GC progress in one slot. Each field is a lower bound, so it stays valid as time passes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,8 +64,8 @@ pub struct GcMessage {
 impl GcMessage {
     /// Splits `reports` into messages.
     pub(super) fn split(report_number: u64, reports: &[RangeReport]) -> impl Iterator<Item = GcMessage> + '_ {
-        let parts = reports.len().div_ceil(REPORTS_MAX);
-        reports.chunks(REPORTS_MAX).enumerate().map(move |(part, reports)| GcMessage {
+        let parts = reports.len().div_ceil(RANGES_PER_MESSAGE_MAX);
+        reports.chunks(RANGES_PER_MESSAGE_MAX).enumerate().map(move |(part, reports)| GcMessage {
             report_number,
             // There are never more parts than slots.
             part: u16::try_from(part).unwrap_or(u16::MAX),
@@ -94,7 +94,7 @@ impl GcMessage {
     pub fn decode(bytes: &[u8]) -> Result<GcMessage, Malformed> {
         let mut reader = Reader::new(bytes);
         let (report_number, part, is_last) = (reader.u64()?, reader.u16()?, reader.bool()?);
-        let reports = reader.list(REPORTS_MAX, |reader| {
+        let reports = reader.list(RANGES_PER_MESSAGE_MAX, |reader| {
             let (first, last) = (reader.u16()?, reader.u16()?);
             let [verified, hidden, settled] = [reader.u64()?, reader.u64()?, reader.u64()?].map(Hlc);
             Ok(RangeReport { first, last, progress: SlotReport { verified, hidden, settled } })

@@ -96,7 +96,7 @@ impl SlotState {
 
 /// The state of one cycle of watermark checks. A cycle visits every slot once, in several steps.
 #[derive(Debug, Default)]
-struct Round {
+struct CheckCycle {
     /// The next slot to check.
     next: Slot,
     /// The replicas that had no recent report for one of the slots checked so far.
@@ -124,7 +124,7 @@ pub struct TombstoneGc {
     removal: Removal,
     /// Watermarks that are being persisted.
     raising_watermarks: Option<Vec<(Slot, GcWatermark)>>,
-    round: Round,
+    check_cycle: CheckCycle,
     check_at: MonoMicros,
     report_at: MonoMicros,
     report_number: u64,
@@ -169,7 +169,7 @@ impl TombstoneGc {
             cursor: 0,
             removal: Removal::Idle { until: now },
             raising_watermarks: None,
-            round: Round::default(),
+            check_cycle: CheckCycle::default(),
             check_at: now,
             report_at: now,
             report_number: 0,

@@ -52,12 +52,12 @@ pub fn compute_floor(
         return Ok(Hlc::ZERO);
     }
     let mut oldest = store.hint_stats().iter().map(|stats| stats.oldest).fold(clock, Hlc::min);
-    let (actor, mut has_pinned_record) = (holder.actor.current(), false);
+    let (actor, mut has_record_needed_by_actor) = (holder.actor.current(), false);
     let mut may_delete = |record: &Record| {
         let is_old = record.newest_version().hlc < delete_before;
-        let is_pinned = is_old && has_own_cell(record, |other| other == actor);
-        has_pinned_record |= is_pinned;
-        is_old && !is_pinned
+        let is_needed_by_actor = is_old && has_own_cell(record, |other| other == actor);
+        has_record_needed_by_actor |= is_needed_by_actor;
+        is_old && !is_needed_by_actor
     };
     let mut slot = 0;
     while slot < SLOTS {
@@ -68,7 +68,7 @@ pub fn compute_floor(
         }
         slot = end;
     }
-    if has_pinned_record {
+    if has_record_needed_by_actor {
         holder.actor.rotate();
     }
     Ok(oldest)

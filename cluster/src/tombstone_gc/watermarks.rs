@@ -10,14 +10,14 @@ use gyre_storage::{GcWatermark, Hlc, SLOTS, Slot};
 use super::api::GcEffect;
 use super::message::SlotReport;
 use super::reports::REPORT_TTL;
-use super::{Round, SlotState, TombstoneGc, millis};
+use super::{CheckCycle, SlotState, TombstoneGc, millis};
 use crate::node::NodeId;
 use crate::repair::VerifiedTimes;
 use crate::ring::Ring;
 use crate::time::{MonoMicros, Now};
 
 /// How many times a watermark advances per grace period.
-const INCREMENTS_PER_GRACE: u64 = 3;
+const ADVANCES_PER_GRACE: u64 = 3;
 /// The slots are divided into this many groups of adjacent slots. The watermarks of different groups advance
 /// at different times, which spreads out the rehashing of Merkle trees.
 const SLOT_GROUPS: u64 = 64;
@@ -59,7 +59,7 @@ impl TombstoneGc {
         retention_floor: Hlc,
         effects: &mut Vec<GcEffect>,
     ) {
-        let first = self.round.next;
+        let first = self.check_cycle.next;
         let end = first.saturating_add(SLOTS_PER_STEP).min(SLOTS);
         let mut raised = Vec::new();
         for slot in first..end {
@@ -68,8 +68,8 @@ impl TombstoneGc {
             }
             self.update_settled(now.mono, slot, self.verified_time(verified, slot));
             let Some(state) = self.slot_states.get(usize::from(slot)).copied() else { continue };
-            self.round.oldest =
-                Some(self.round.oldest.unwrap_or(state.watermark.hidden).min(state.watermark.hidden));
+            self.check_cycle.oldest =
+                Some(self.check_cycle.oldest.unwrap_or(state.watermark.hidden).min(state.watermark.hidden));
             let (minimum, peer_hidden_max) = self.aggregate_reports(now.mono, slot, state);
             let watermark = match minimum {
                 Some(minimum) => self.next_watermarks(now, slot, state.watermark, minimum, retention_floor),
@@ -86,10 +86,10 @@ impl TombstoneGc {
                 raised.push((slot, watermark));
             }
         }
-        self.round.next = if end < SLOTS { end } else { 0 };
+        self.check_cycle.next = if end < SLOTS { end } else { 0 };
         self.check_at = now.mono + if end < SLOTS { STEP_DELAY } else { self.check_interval() };
         if end >= SLOTS {
-            let Round { unresponsive, oldest, .. } = std::mem::take(&mut self.round);
+            let CheckCycle { unresponsive, oldest, .. } = std::mem::take(&mut self.check_cycle);
             self.status.unresponsive =
                 unresponsive.into_iter().filter(|_| self.are_reports_due(now.mono)).collect();
             self.status.oldest_watermark = oldest.unwrap_or_default();
@@ -146,7 +146,7 @@ impl TombstoneGc {
             let reported = self.peer_reports.get(now, replica, slot);
             match reported {
                 Some(reported) => peer_hidden_max = peer_hidden_max.max(reported.hidden),
-                None => drop(self.round.unresponsive.insert(replica)),
+                None => drop(self.check_cycle.unresponsive.insert(replica)),
             }
             minimum = minimum.zip(reported).map(|(minimum, reported)| minimum.field_min(reported));
         }
@@ -177,13 +177,13 @@ impl TombstoneGc {
     /// Rounds `limit_ms` down to a timestamp that `slot` may use as a watermark. These timestamps form a
     /// fixed, evenly spaced grid, so that all replicas choose the same values.
     fn round_to_grid(&self, slot: Slot, limit_ms: u64) -> Hlc {
-        let increment_ms = (millis(self.grace) / INCREMENTS_PER_GRACE).max(1);
+        let spacing_ms = (millis(self.grace) / ADVANCES_PER_GRACE).max(1);
         let group = u64::from(slot) * SLOT_GROUPS / u64::from(SLOTS);
-        let offset = increment_ms * group / SLOT_GROUPS;
+        let offset = spacing_ms * group / SLOT_GROUPS;
         if limit_ms < offset {
             return Hlc::ZERO;
         }
-        Hlc::from_millis((limit_ms - offset) / increment_ms * increment_ms + offset)
+        Hlc::from_millis((limit_ms - offset) / spacing_ms * spacing_ms + offset)
     }
 }
 

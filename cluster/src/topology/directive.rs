@@ -88,12 +88,12 @@ impl Directives {
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Directives, Malformed> {
-        let read_version = |reader: &mut Reader<'_>| -> Result<Version, Malformed> {
+        let version = |reader: &mut Reader<'_>| -> Result<Version, Malformed> {
             Ok(Version { hlc: Hlc(reader.u64()?), node: reader.u64()? })
         };
-        let replication_factor = reader.option(|reader| Ok((read_version(reader)?, reader.u8()?)))?;
+        let replication_factor = reader.option(|reader| Ok((version(reader)?, reader.u8()?)))?;
         let members = reader.list(MEMBERS_MAX, |reader| {
-            let (id, read_version) = (NodeId(reader.u64()?), read_version(reader)?);
+            let (id, version) = (NodeId(reader.u64()?), version(reader)?);
             let directive = match reader.u8()? {
                 0 => {
                     let rack = reader.option(|reader| reader.text(LABEL_BYTES_MAX))?;
@@ -103,7 +103,7 @@ impl Directives {
                 2 => Directive::Leave { is_dead: true },
                 _ => return Err(Malformed),
             };
-            Ok((id, (read_version, directive)))
+            Ok((id, (version, directive)))
         })?;
         let is_valid = members.is_sorted_by(|a, b| a.0 < b.0)
             && replication_factor.is_none_or(|(_, factor)| (1..=REPLICATION_FACTOR_MAX).contains(&factor))

@@ -55,9 +55,11 @@ impl Topology {
     /// Does nothing if the member is not an owner, is already expired, or has an incarnation other than
     /// `incarnation` in the topology (for example because it has restarted).
     pub fn expire_member(&mut self, member: NodeId, incarnation: u64) -> bool {
-        let is_known = self.members.get(&member).is_some_and(|existing| existing.incarnation == incarnation);
-        let is_owner = is_known && incarnation > 0 && self.plan.layout.owners.contains_key(&member);
-        is_owner
+        let is_current_incarnation =
+            self.members.get(&member).is_some_and(|existing| existing.incarnation == incarnation);
+        let may_expire =
+            is_current_incarnation && incarnation > 0 && self.plan.layout.owners.contains_key(&member);
+        may_expire
             && !self.is_expired(member, incarnation)
             && self.merge_expiry(member, MemberExpiry { incarnation, rejoin_incarnation: 0 })
     }

@@ -228,10 +228,10 @@ fn directives_set_the_desired_layout_until_they_are_canceled() {
 fn a_member_that_lost_its_disk_is_readmitted_only_with_a_higher_incarnation() {
     let mut topology = cluster(&[1, 2]);
     let existing = topology.members[&NodeId(2)].clone();
-    let same =
+    let same_incarnation =
         Member { incarnation: existing.incarnation, client_addr: Endpoint::new("new", 1), ..member(2) };
-    assert!(!topology.admit(&same).unwrap().any());
-    let later = Member { incarnation: 9, vnodes: 7, rack: Some("r".into()), ..same };
+    assert!(!topology.admit(&same_incarnation).unwrap().any());
+    let later = Member { incarnation: 9, vnodes: 7, rack: Some("r".into()), ..same_incarnation };
     let changed = topology.admit(&later).unwrap();
     assert_eq!(
         changed,

@@ -33,7 +33,7 @@ pub struct Part {
     /// Whether participants must lock the key and check that its record still has the digest `read_digest`.
     /// They do neither at the consistency level ONE, or if too few of the key's replicas are up to form a
     /// quorum without fallbacks.
-    pub(crate) is_validated: bool,
+    pub(crate) needs_validation: bool,
 }
 
 impl Part {
@@ -41,7 +41,7 @@ impl Part {
     /// writes `rows`.
     #[must_use]
     pub fn new(key: KeyBuf, read_digest: u64, rows: Record) -> Part {
-        Part { key, read_digest, rows, is_validated: true }
+        Part { key, read_digest, rows, needs_validation: true }
     }
 
     pub fn key(&self) -> KeyRef<'_> {

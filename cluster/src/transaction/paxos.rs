@@ -68,10 +68,7 @@ pub enum PaxosRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PaxosReply {
     /// The acceptor has promised `ballot`. `accepted` is its last vote, if any.
-    Promised {
-        ballot: Ballot,
-        accepted: Option<Vote>,
-    },
+    Promised { ballot: Ballot, accepted: Option<Vote> },
     /// The acceptor has accepted the proposal of this ballot.
     Accepted(Ballot),
     /// The acceptor has refused the request. The value is the ballot that it promised last.

@@ -43,7 +43,7 @@ impl Intent {
         out.push(u8::from(self.quorum_mode == QuorumMode::Strict));
         put_option(&mut out, self.members.as_ref(), |out, members| members.put(out));
         for part in parts {
-            out.extend([part.key().db, u8::from(part.is_validated)]);
+            out.extend([part.key().db, u8::from(part.needs_validation)]);
             put_length_prefixed(&mut out, part.key().key);
             out.extend_from_slice(&part.read_digest.to_le_bytes());
             put_length_prefixed(&mut out, part.rows.encoded());
@@ -63,11 +63,11 @@ impl Intent {
         let members = reader.option(TransactionMembers::read)?;
         let mut parts = Vec::new();
         while reader.end().is_err() {
-            let (db, is_validated) = (reader.u8()?, reader.bool()?);
+            let (db, needs_validation) = (reader.u8()?, reader.bool()?);
             let (key, read_digest) =
-                (KeyBuf::of(KeyRef::new(db, length_prefixed(&mut reader)?)), reader.u64()?);
-            let rows = Record::decode(length_prefixed(&mut reader)?).map_err(|_| Malformed)?;
-            parts.push(Part { key, read_digest, rows, is_validated });
+                (KeyBuf::of(KeyRef::new(db, read_length_prefixed(&mut reader)?)), reader.u64()?);
+            let rows = Record::decode(read_length_prefixed(&mut reader)?).map_err(|_| Malformed)?;
+            parts.push(Part { key, read_digest, rows, needs_validation });
         }
         Ok(Intent { id, started_at, total_bytes, quorum_mode, members, parts })
     }
@@ -191,7 +191,7 @@ fn put_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-fn length_prefixed<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
+fn read_length_prefixed<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
     let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
     reader.bytes(length)
 }
@@ -205,11 +205,11 @@ mod tests {
     fn part() -> impl Strategy<Value = Part> {
         let bytes = || prop::collection::vec(any::<u8>(), 0..20);
         (any::<(u8, u64, bool)>(), bytes(), prop::option::of(bytes())).prop_map(
-            |((db, read_digest, is_validated), key, value)| {
+            |((db, read_digest, needs_validation), key, value)| {
                 let version = Version { hlc: Hlc(read_digest / 2 + 1), node: 1 };
                 let rows =
                     value.map_or(Record::ABSENT, |value| Record::from_register(version, None, Some(&value)));
-                Part { key: KeyBuf::of(KeyRef::new(db, &key)), read_digest, rows, is_validated }
+                Part { key: KeyBuf::of(KeyRef::new(db, &key)), read_digest, rows, needs_validation }
             },
         )
     }

@@ -270,8 +270,8 @@ mod tests {
         let mut names: Vec<&[u8]> = page.keys.iter().map(|key| &key.name[..]).collect();
         names.sort_unstable();
         assert_eq!(names, [&b"new"[..], b"other", b"same"]);
-        let mut before = KeysPage { keys: vec![], next: Some(0) };
-        write_set.overlay_page(0, 0..1 << 32, &mut before, NOW);
-        assert!(before.keys.is_empty(), "the written keys belong to a later page");
+        let mut earlier_page = KeysPage { keys: vec![], next: Some(0) };
+        write_set.overlay_page(0, 0..1 << 32, &mut earlier_page, NOW);
+        assert!(earlier_page.keys.is_empty(), "the written keys belong to a later page");
     }
 }

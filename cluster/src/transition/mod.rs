@@ -232,7 +232,7 @@ impl Transition {
             effects.push(TransitionEffect::Fence { epoch: plan.routed_since, is_forced });
         }
         let fence = self.fence.filter(|_| is_fenced).map(|(_, clock)| clock);
-        let (streamed, incomplete) = streaming::streaming_progress(context, self.learned_at_hlc, fence);
+        let (streamed, unfinished_slots) = streaming::streaming_progress(context, self.learned_at_hlc, fence);
         self.progress = TransitionProgress {
             epoch: plan.epoch,
             fence,
@@ -244,8 +244,8 @@ impl Transition {
             // A departing node must first hand off its hints.
             self.progress.units_total += u32::try_from(context.hints).unwrap_or(u32::MAX);
         }
-        if !incomplete.is_empty() {
-            effects.push(TransitionEffect::Repair(incomplete));
+        if !unfinished_slots.is_empty() {
+            effects.push(TransitionEffect::Repair(unfinished_slots));
         }
         effects.extend(self.propose(context));
         effects

@@ -9,9 +9,9 @@ use crate::topology::{Directive, Layout, OwnerShare, Plan, RingTransition, Trans
 
 /// Owners that are down are not replaced during a *mass outage*. The cluster has a mass outage if at least
 /// this many owners are down at once, and they also exceed the fraction given by [`MASS_OUTAGE_DIVISOR`].
-const OUTAGE_OWNERS_MIN: usize = 3;
+const MASS_OUTAGE_OWNERS_MIN: usize = 3;
 /// In a mass outage, the owners that are down are more than `1 / MASS_OUTAGE_DIVISOR` of all owners.
-const OUTAGE_DIVISOR: usize = 20;
+const MASS_OUTAGE_DIVISOR: usize = 20;
 
 /// The reason that a ring transition is waiting or cannot start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -74,14 +74,14 @@ pub(super) fn next_plan(
     let leaving = plan.layout.owners.keys().copied().filter(|&id| is_leaving(plan, id));
     let involved: BTreeSet<NodeId> =
         streaming::nodes_that_stream(context.joint_ring).into_iter().chain(leaving).collect();
-    let missing: Vec<NodeId> = involved.into_iter().filter(|id| !is_done(id)).collect();
-    if !missing.is_empty() {
+    let unfinished: Vec<NodeId> = involved.into_iter().filter(|id| !is_done(id)).collect();
+    if !unfinished.is_empty() {
         let is_down = |id: &NodeId| context.others.get(id).is_some_and(|member| !member.is_up);
         let down_sources = streaming::nodes_that_hand_off(context.joint_ring).into_iter().filter(is_down);
         let down_sources: Vec<NodeId> =
             down_sources.filter(|id| !transition.dead_owners.contains(id)).collect();
         return Err(if down_sources.is_empty() {
-            Obstacle::Waiting(missing)
+            Obstacle::Waiting(unfinished)
         } else {
             Obstacle::SourceDown(down_sources)
         });
@@ -162,14 +162,14 @@ fn inherit_tokens(from: &Layout, to: &mut Layout) {
         .map(|(_, share)| share.token_source)
         .collect();
     let departing = from.owners.iter().filter(|(id, _)| !to.owners.contains_key(id));
-    let mut free: Vec<NodeId> = departing.map(|(_, share)| share.token_source).rev().collect();
+    let mut departing_tokens: Vec<NodeId> = departing.map(|(_, share)| share.token_source).rev().collect();
     // A joining node with no departing node to inherit from uses the tokens derived from its own ID. If it
     // was an owner before, another node may have inherited those. It then takes the tokens derived from the
     // ID of some owner that does not use its own tokens.
     let mut unused: Vec<NodeId> = from.owners.keys().copied().filter(|id| !in_use.contains(id)).collect();
     for (id, share) in to.owners.iter_mut().filter(|(id, _)| !from.owners.contains_key(id)) {
-        let fallback_tokens = || if in_use.contains(id) { unused.pop().unwrap_or(*id) } else { *id };
-        share.token_source = free.pop().unwrap_or_else(fallback_tokens);
+        let own_or_unused_tokens = || if in_use.contains(id) { unused.pop().unwrap_or(*id) } else { *id };
+        share.token_source = departing_tokens.pop().unwrap_or_else(own_or_unused_tokens);
     }
 }
 
@@ -190,12 +190,13 @@ pub(super) fn owners_to_replace(context: &TransitionContext<'_>, desired: &Layou
         let (down, total) = down(Some(rack));
         total >= 2 && 2 * down > total
     });
-    let is_outage = is_rack_down || (total_down >= OUTAGE_OWNERS_MIN && total_down * OUTAGE_DIVISOR > total);
+    let is_mass_outage =
+        is_rack_down || (total_down >= MASS_OUTAGE_OWNERS_MIN && total_down * MASS_OUTAGE_DIVISOR > total);
     let is_overdue = |id: &NodeId| downtime(id).is_some_and(|downtime| downtime >= context.replace_after);
     let overdue: BTreeSet<NodeId> = owners.keys().copied().filter(is_overdue).collect();
     let remaining = desired.owners.keys().filter(|id| !overdue.contains(id)).count();
     let may_replace = !context.replace_after.is_zero()
-        && !is_outage
+        && !is_mass_outage
         && remaining >= usize::from(desired.replication_factor);
     if may_replace { overdue } else { BTreeSet::new() }
 }

@@ -26,9 +26,9 @@ pub(super) fn streaming_progress(
     learned_at: Hlc,
     fence: Option<Hlc>,
 ) -> (TransitionProgress, SlotSet) {
-    let (mut progress, mut incomplete) = (TransitionProgress::default(), SlotSet::default());
+    let (mut progress, mut unfinished_slots) = (TransitionProgress::default(), SlotSet::default());
     let plan = &context.topology.plan;
-    let Some(transition) = &plan.transition else { return (progress, incomplete) };
+    let Some(transition) = &plan.transition else { return (progress, unfinished_slots) };
     let is_bridge = plan.phase() == Some(TransitionPhase::Bridge);
     for slot in 0..SLOTS {
         let (replicas, masks) = (context.joint_ring.replicas(slot), context.joint_ring.owner_masks(slot));
@@ -52,10 +52,10 @@ pub(super) fn streaming_progress(
             progress.units_done += needed;
         } else {
             progress.units_done += synced.min(needed - 1);
-            incomplete.insert(slot);
+            unfinished_slots.insert(slot);
         }
     }
-    (progress, incomplete)
+    (progress, unfinished_slots)
 }
 
 /// The nodes, up or down, that must run anti-entropy for some slot.

@@ -133,7 +133,7 @@ impl Cluster {
 }
 
 #[test]
-fn nodes_that_join_together_become_owners_in_one_three_step_transition() {
+fn nodes_that_join_together_become_owners_in_a_single_transition() {
     let mut cluster = Cluster::new(3);
     assert_eq!((0..20).find_map(|_| cluster.advance(true)), None, "the ring is already in its desired state");
     cluster.join(4);
@@ -178,7 +178,7 @@ fn a_node_leaves_only_if_enough_owners_remain() {
 }
 
 #[test]
-fn a_down_node_blocks_its_removal_unless_it_is_declared_dead() {
+fn a_node_that_is_down_cannot_be_removed_unless_it_is_declared_dead() {
     let mut cluster = Cluster::new(4);
     cluster.set_down(&[2]);
     cluster.set_directive(2, Directive::Leave { is_dead: false });
@@ -247,7 +247,7 @@ fn an_owner_that_stays_down_is_replaced_and_rejoins_on_return() {
 }
 
 #[test]
-fn no_owner_is_replaced_during_an_outage_or_if_too_few_would_remain() {
+fn no_owner_is_replaced_during_a_mass_outage_or_if_too_few_would_remain() {
     for (owners, lost) in [(12, &[2, 3, 4][..]), (3, &[2])] {
         let mut cluster = Cluster::new(owners);
         cluster.set_down(lost);
@@ -272,7 +272,7 @@ fn a_joining_node_inherits_the_tokens_of_a_departing_node() {
 }
 
 #[test]
-fn a_down_source_blocks_a_transition_until_it_is_declared_dead() {
+fn a_down_owner_with_data_to_hand_off_blocks_a_transition_until_it_is_declared_dead() {
     let mut cluster = Cluster::new(4);
     cluster.join(5);
     cluster.decide();

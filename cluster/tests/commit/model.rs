@@ -108,7 +108,11 @@ pub(crate) struct State {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    Deliver { to: usize, message: NetworkMessage, is_reply_lost: bool },
+    Deliver {
+        to: usize,
+        message: NetworkMessage,
+        is_reply_lost: bool,
+    },
     /// The coordinator gives up before it has proposed.
     Abort,
     /// The coordinator proposes *commit*.

@@ -78,9 +78,9 @@ fn no_read_misses_the_write_between_three_and_five_owners_up_to_the_state_limit(
 fn without_any_one_of_the_rules_a_read_misses_the_write() {
     for (bug, old, new) in [
         (PlantedBug::NoFences, "ABC", "ABD"),
-        (PlantedBug::BridgeReadsCountOld, "ABC", "ABD"),
-        (PlantedBug::BridgeWritesCountOld, "ABC", "ABD"),
-        (PlantedBug::BridgeReadsQueryOld, "ABC", "ABD"),
+        (PlantedBug::BridgeReadsNeedOnlyOldQuorum, "ABC", "ABD"),
+        (PlantedBug::BridgeWritesNeedOnlyOldQuorum, "ABC", "ABD"),
+        (PlantedBug::BridgeReadsQueryOnlyOldOwners, "ABC", "ABD"),
         (PlantedBug::OneSourceFewer, "ABC", "ABD"),
         (PlantedBug::NewOwnersSkipRepair, "ABC", "ABD"),
         (PlantedBug::RespondsAfterDeletion, "ABC", "ABD"),

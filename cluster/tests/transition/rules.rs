@@ -49,9 +49,9 @@ impl Model {
     fn decide(&self, state: &State, next: &mut Vec<(Event, State)>) {
         let steps: &[Step] = match state.step {
             Step::Streaming => &[Step::Bridge, Step::Canceled],
-            Step::Bridge if self.is_streaming_complete(state) => &[Step::Closed, Step::Canceled],
+            Step::Bridge if self.is_streaming_complete(state) => &[Step::Completed, Step::Canceled],
             Step::Bridge => &[Step::Canceled],
-            Step::Closed | Step::Canceled => &[],
+            Step::Completed | Step::Canceled => &[],
         };
         next.extend(steps.iter().map(|step| (Event::Decide(*step), State { step: *step, ..*state })));
     }
@@ -103,7 +103,7 @@ impl Model {
         // still reply to later requests.
         let (former_owners, rejects_requests) = match state.step {
             Step::Streaming | Step::Bridge => return,
-            Step::Closed => (self.old.without(self.new), true),
+            Step::Completed => (self.old.without(self.new), true),
             Step::Canceled => (self.new.without(self.old), false),
         };
         for node in former_owners.iter() {
@@ -119,15 +119,15 @@ impl Model {
     /// canceled, that excludes `Completed`, which was never decided.
     fn possible_views(state: &State) -> impl Iterator<Item = Step> {
         let latest = state.step;
-        [Step::Streaming, Step::Bridge, Step::Closed, Step::Canceled]
+        [Step::Streaming, Step::Bridge, Step::Completed, Step::Canceled]
             .into_iter()
-            .filter(move |step| *step <= latest && (*step != Step::Closed || latest == Step::Closed))
+            .filter(move |step| *step <= latest && (*step != Step::Completed || latest == Step::Completed))
     }
 
     /// Whether `node` replies to a coordinator whose latest known step is `view`.
     fn responds(&self, state: &State, node: NodeSet, view: Step) -> bool {
         let deleted = state.deleted.contains(node) && !self.has_bug(PlantedBug::RespondsAfterDeletion);
-        !(state.fenced.contains(node) && view < Step::Bridge || deleted && view < Step::Closed)
+        !(state.fenced.contains(node) && view < Step::Bridge || deleted && view < Step::Completed)
     }
 
     /// The quorum for a request made under the step `view`. If `old_owners_suffice` (a planted bug), the
@@ -136,13 +136,13 @@ impl Model {
         match view {
             Step::Bridge if !old_owners_suffice => self.old_quorum.joint_with(self.new_quorum),
             Step::Streaming | Step::Bridge | Step::Canceled => self.old_quorum,
-            Step::Closed => self.new_quorum,
+            Step::Completed => self.new_quorum,
         }
     }
 
     fn write(&self, state: &State, next: &mut Vec<(Event, State)>) {
         let (view, acked) = match state.write {
-            Write::Known => return,
+            Write::Visible => return,
             Write::Unsent => {
                 next.extend(Model::possible_views(state).map(|view| {
                     let write = Write::Running { view, acked: NodeSet(0) };
@@ -156,15 +156,16 @@ impl Model {
             // In the streaming phase, writes are not sent to the new owners, but streaming may copy the row
             // to them at any time. The model covers that by including the new owners among the targets.
             Step::Streaming | Step::Bridge => self.old | self.new,
-            Step::Closed => self.new,
+            Step::Completed => self.new,
             Step::Canceled => self.old,
         };
         for node in targets.without(acked).iter().filter(|node| self.responds(state, *node, view)) {
             let write = Write::Running { view, acked: acked | node };
             next.push((Event::Store(node), State { write, holding: state.holding | node, ..*state }));
         }
-        if self.quorum_for(view, self.has_bug(PlantedBug::BridgeWritesCountOld)).is_met_with(acked.0) {
-            next.push((Event::Acknowledge, State { write: Write::Known, read: Read::Unsent, ..*state }));
+        if self.quorum_for(view, self.has_bug(PlantedBug::BridgeWritesNeedOnlyOldQuorum)).is_met_with(acked.0)
+        {
+            next.push((Event::Acknowledge, State { write: Write::Visible, read: Read::Unsent, ..*state }));
         }
     }
 
@@ -181,13 +182,16 @@ impl Model {
             }
             Read::Running { view, responded, holding, repaired } => (view, responded, holding, repaired),
         };
-        let queries_old = self.has_bug(PlantedBug::BridgeReadsQueryOld);
-        let quorum = self.quorum_for(view, queries_old || self.has_bug(PlantedBug::BridgeReadsCountOld));
+        let queries_only_old_owners = self.has_bug(PlantedBug::BridgeReadsQueryOnlyOldOwners);
+        let quorum = self.quorum_for(
+            view,
+            queries_only_old_owners || self.has_bug(PlantedBug::BridgeReadsNeedOnlyOldQuorum),
+        );
         if !quorum.is_met_with(responded.0) {
             let targets = match view {
-                Step::Bridge if !queries_old => self.old | self.new,
+                Step::Bridge if !queries_only_old_owners => self.old | self.new,
                 Step::Streaming | Step::Bridge | Step::Canceled => self.old,
-                Step::Closed => self.new,
+                Step::Completed => self.new,
             };
             for node in targets.without(responded).iter().filter(|node| self.responds(state, *node, view)) {
                 let holding = if state.holding.contains(node) { holding | node } else { holding };
@@ -195,7 +199,7 @@ impl Model {
                 next.push((Event::Query(node), State { read, ..*state }));
             }
         } else if holding == NodeSet(0) {
-            let read = if state.write == Write::Known { Read::Missed } else { Read::Ended };
+            let read = if state.write == Write::Visible { Read::Missed } else { Read::Ended };
             next.push((Event::ReturnNothing, State { read, ..*state }));
         } else {
             // Read repair: the read returns the row only once a quorum holds it, so that a later read cannot
@@ -206,8 +210,8 @@ impl Model {
                 next.push((Event::Repair(node), State { read, holding: state.holding | node, ..*state }));
             }
             if quorum.is_met_with((holding | repaired).0) {
-                let read = if state.write == Write::Known { Read::Ended } else { Read::Unsent };
-                next.push((Event::ReturnRow, State { write: Write::Known, read, ..*state }));
+                let read = if state.write == Write::Visible { Read::Ended } else { Read::Unsent };
+                next.push((Event::ReturnRow, State { write: Write::Visible, read, ..*state }));
             }
         }
     }

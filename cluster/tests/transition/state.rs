@@ -60,7 +60,7 @@ pub(crate) enum Step {
     /// Requests need a quorum of both the old and the new owners, while a final anti-entropy pass runs.
     Bridge,
     /// The new owners serve requests.
-    Closed,
+    Completed,
     /// The old owners serve requests, as before. No step follows this one or `Completed`.
     Canceled,
 }
@@ -78,7 +78,7 @@ pub(crate) enum Write {
     },
     /// The write was acknowledged to the client, or a read has returned its value. Every later read must find
     /// the write.
-    Known,
+    Visible,
 }
 
 /// The state of the current read. The model has two reads: the first runs until the write is `Visible`, and
@@ -131,7 +131,7 @@ impl State {
         let [a, b, c, d, e] = self.synced_with.map(|nodes| nodes.0);
         let [write, acked] = match self.write {
             Write::Unsent => [0; 2],
-            Write::Known => [1, 0],
+            Write::Visible => [1, 0],
             Write::Running { view, acked } => [2 + view as u8, acked.0],
         };
         let [read, responded, holding, repaired] = match self.read {
@@ -175,13 +175,13 @@ pub(crate) enum PlantedBug {
     /// Owners run anti-entropy before the old owners are fenced.
     NoFences,
     /// In the step `Bridge`, a read is sent to all owners, but needs only a quorum of the old owners.
-    BridgeReadsCountOld,
+    BridgeReadsNeedOnlyOldQuorum,
     /// In the step `Bridge`, a write is sent to all owners, but needs only a quorum of the old owners.
-    BridgeWritesCountOld,
+    BridgeWritesNeedOnlyOldQuorum,
     /// In the step `Bridge`, a read is sent only to the old owners. This is a common way to migrate data:
     /// write to the old and the new owners, read from the old owners, run anti-entropy once, and then switch
     /// to the new owners.
-    BridgeReadsQueryOld,
+    BridgeReadsQueryOnlyOldOwners,
     /// A new owner runs anti-entropy with one old owner fewer than the protocol requires, and may skip old
     /// owners that are leaving.
     OneSourceFewer,

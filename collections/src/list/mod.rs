@@ -109,8 +109,8 @@ fn lindex(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
         return Ok(CollectionReply::Nil);
     }
     let &[index] = args else { return Err(CollectionError::SYNTAX) };
-    let rank = args::rank(integer(index)?, key.len(KIND));
-    let element = rank.and_then(|rank| key.iter(KIND, rank).next());
+    let resolved_index = args::rank(integer(index)?, key.len(KIND));
+    let element = resolved_index.and_then(|resolved_index| key.iter(KIND, resolved_index).next());
     Ok(element.map_or(CollectionReply::Nil, |element| CollectionReply::bytes(element.value())))
 }
 
@@ -137,8 +137,8 @@ fn lset(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
         return Err(CollectionError::text("ERR no such key"));
     }
     let &[index, element] = args else { return Err(CollectionError::SYNTAX) };
-    let rank = args::rank(integer(index)?, key.len(KIND));
-    if rank.is_some_and(|rank| key.set(rank, element)) {
+    let resolved_index = args::rank(integer(index)?, key.len(KIND));
+    if resolved_index.is_some_and(|resolved_index| key.set(resolved_index, element)) {
         Ok(CollectionReply::Ok)
     } else {
         Err(CollectionError::text("ERR index out of range"))
@@ -153,11 +153,11 @@ fn linsert(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Col
         return Err(CollectionError::SYNTAX);
     }
     key.check_kind(KIND)?;
-    let rank = key.iter(KIND, 0).position(|other| other.value() == pivot);
-    let Some(rank) = rank else {
+    let pivot_index = key.iter(KIND, 0).position(|other| other.value() == pivot);
+    let Some(pivot_index) = pivot_index else {
         return Ok(CollectionReply::Integer(if key.len(KIND) == 0 { 0 } else { -1 }));
     };
-    key.insert(rank + usize::from(is_after), element);
+    key.insert(pivot_index + usize::from(is_after), element);
     Ok(CollectionReply::count(key.len(KIND)))
 }
 
@@ -182,7 +182,7 @@ fn lpos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
     let (mut start_rank, mut count, mut max_len) = (1, None, 0);
     for option in options.chunks(2) {
         match option {
-            [name, value] if is(name, "rank") => start_rank = match_rank(value)?,
+            [name, value] if is(name, "rank") => start_rank = parse_match_rank(value)?,
             [name, value] if is(name, "count") => {
                 count = Some(at_least(0, value, "ERR COUNT can't be negative")?);
             }
@@ -198,17 +198,17 @@ fn lpos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Collec
         .take(max_len)
         .filter(|(_, other)| other.value() == *element)
         .skip(magnitude(start_rank) - 1);
-    let mut ranks = found.map(|(rank, _)| CollectionReply::count(rank));
+    let mut indexes = found.map(|(index, _)| CollectionReply::count(index));
     Ok(match count {
-        None => ranks.next().unwrap_or(CollectionReply::Nil),
-        Some(0) => CollectionReply::Array(ranks.collect()),
-        Some(count) => CollectionReply::Array(ranks.take(count).collect()),
+        None => indexes.next().unwrap_or(CollectionReply::Nil),
+        Some(0) => CollectionReply::Array(indexes.collect()),
+        Some(count) => CollectionReply::Array(indexes.take(count).collect()),
     })
 }
 
 /// Parses the `RANK` option of `LPOS`, which selects the first match to return: 1 is the match nearest to the
 /// head of the list, and -1 is the match nearest to the tail.
-fn match_rank(arg: &[u8]) -> Result<i64, CollectionError> {
+fn parse_match_rank(arg: &[u8]) -> Result<i64, CollectionError> {
     match negatable(arg)? {
         0 => Err(CollectionError::text(
             "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start \

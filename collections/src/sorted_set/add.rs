@@ -73,7 +73,7 @@ pub(crate) fn add(
 ) -> Result<CollectionReply, CollectionError> {
     key.check_kind(KIND)?;
     let Options { nx, xx, gt, lt, ch, incr } = options;
-    let (mut added, mut updated, mut last) = (0, 0, CollectionReply::Nil);
+    let (mut added, mut updated, mut incr_reply) = (0, 0, CollectionReply::Nil);
     for &(score, name) in members {
         let old = key.score(name);
         if nx && old.is_some() {
@@ -91,7 +91,7 @@ pub(crate) fn add(
             key.set_score(name, score);
             *(if old.is_none() { &mut added } else { &mut updated }) += 1;
         }
-        last = CollectionReply::Double(score);
+        incr_reply = CollectionReply::Double(score);
     }
-    Ok(if incr { last } else { CollectionReply::Integer(if ch { added + updated } else { added }) })
+    Ok(if incr { incr_reply } else { CollectionReply::Integer(if ch { added + updated } else { added }) })
 }

@@ -17,7 +17,7 @@ pub(crate) const MULTI_KEY_COMMANDS: &[MultiKeyCommand] = &[
     MultiKeyCommand {
         name: "zunion",
         keys: |args| keys(args, "zunion", None),
-        run: |keys, args| reply_with(keys, args, Union),
+        run: |keys, args| combine_and_reply(keys, args, Union),
     },
     MultiKeyCommand {
         name: "zunionstore",
@@ -27,7 +27,7 @@ pub(crate) const MULTI_KEY_COMMANDS: &[MultiKeyCommand] = &[
     MultiKeyCommand {
         name: "zinter",
         keys: |args| keys(args, "zinter", None),
-        run: |keys, args| reply_with(keys, args, Intersection),
+        run: |keys, args| combine_and_reply(keys, args, Intersection),
     },
     MultiKeyCommand {
         name: "zinterstore",
@@ -38,7 +38,7 @@ pub(crate) const MULTI_KEY_COMMANDS: &[MultiKeyCommand] = &[
     MultiKeyCommand {
         name: "zdiff",
         keys: |args| keys(args, "zdiff", None),
-        run: |keys, args| reply_with(keys, args, Difference),
+        run: |keys, args| combine_and_reply(keys, args, Difference),
     },
     MultiKeyCommand {
         name: "zdiffstore",
@@ -70,7 +70,7 @@ fn keys(args: &[&[u8]], name: &str, destination: Option<usize>) -> Result<KeyPos
 }
 
 /// `ZUNION numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`, `ZINTER` and `ZDIFF`.
-fn reply_with(
+fn combine_and_reply(
     keys: &[KeyWriteSet],
     args: &[&[u8]],
     operation: Operation,
@@ -175,11 +175,11 @@ fn combine<'a>(
 type Aggregate = fn(f64, f64) -> f64;
 
 fn sum(one: f64, other: f64) -> f64 {
-    or_zero(one + other)
+    nan_to_zero(one + other)
 }
 
 /// Maps NaN to 0, as Redis does for results such as `inf + -inf` and `0 * inf`.
-fn or_zero(score: f64) -> f64 {
+fn nan_to_zero(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
@@ -196,7 +196,7 @@ struct WeightedSource<'a> {
 
 impl<'a> WeightedSource<'a> {
     fn members(self) -> impl Iterator<Item = (&'a Element, f64)> {
-        self.source.iter().map(move |member| (member, or_zero(self.weight * score_of(member))))
+        self.source.iter().map(move |member| (member, nan_to_zero(self.weight * score_of(member))))
     }
 
     /// The weighted score of `member` in this source, if it is present.

@@ -61,16 +61,16 @@ impl Id {
 
     /// Parses `ms-sequence`, or `ms` alone, in which case the sequence number is `default_sequence`.
     pub(super) fn parse(arg: &[u8], default_sequence: u64) -> Result<Id, CollectionError> {
-        let (ms, sequence) = split(arg);
-        let sequence = sequence.map_or(Some(default_sequence), number);
-        number(ms).zip(sequence).map(|(ms, sequence)| Id::new(ms, sequence)).ok_or(INVALID)
+        let (ms, sequence) = split_at_dash(arg);
+        let sequence = sequence.map_or(Some(default_sequence), parse_number);
+        parse_number(ms).zip(sequence).map(|(ms, sequence)| Id::new(ms, sequence)).ok_or(INVALID)
     }
 
     /// Like [`Id::parse`], but also accepts `ms-*`, which specifies the time and lets the server choose the
     /// sequence number.
     pub(super) fn parse_requested(arg: &[u8]) -> Result<RequestedId, CollectionError> {
-        match split(arg) {
-            (ms, Some(b"*")) => number(ms).map(RequestedId::AutoSequence).ok_or(INVALID),
+        match split_at_dash(arg) {
+            (ms, Some(b"*")) => parse_number(ms).map(RequestedId::AutoSequence).ok_or(INVALID),
             _ => Id::parse(arg, 0).map(RequestedId::Explicit),
         }
     }
@@ -86,7 +86,7 @@ impl Id {
 
     /// Parses the start of a range. A leading `(` makes it exclusive.
     pub(super) fn parse_start(arg: &[u8]) -> Result<Id, CollectionError> {
-        match exclusive(arg) {
+        match strip_exclusive_prefix(arg) {
             Some(arg) => Id::parse(arg, 0)?
                 .next()
                 .ok_or(CollectionError::text("ERR invalid start ID for the interval")),
@@ -96,7 +96,7 @@ impl Id {
 
     /// Parses the end of a range, like [`Id::parse_start`].
     pub(super) fn parse_end(arg: &[u8]) -> Result<Id, CollectionError> {
-        match exclusive(arg) {
+        match strip_exclusive_prefix(arg) {
             Some(arg) => {
                 let before = Id::parse(arg, u64::MAX)?.0.checked_sub(1).map(Id);
                 before.ok_or(CollectionError::text("ERR invalid end ID for the interval"))
@@ -128,11 +128,11 @@ fn first_sequence(rank: u8) -> u64 {
 }
 
 /// If `arg` is an exclusive bound, returns it without the leading `(`.
-fn exclusive(arg: &[u8]) -> Option<&[u8]> {
+fn strip_exclusive_prefix(arg: &[u8]) -> Option<&[u8]> {
     arg.strip_prefix(b"(").filter(|rest| !rest.is_empty())
 }
 
-fn split(arg: &[u8]) -> (&[u8], Option<&[u8]>) {
+fn split_at_dash(arg: &[u8]) -> (&[u8], Option<&[u8]>) {
     match arg.iter().position(|byte| *byte == b'-') {
         Some(at) => (arg.get(..at).unwrap_or_default(), arg.get(at + 1..)),
         None => (arg, None),
@@ -140,9 +140,9 @@ fn split(arg: &[u8]) -> (&[u8], Option<&[u8]>) {
 }
 
 /// Parses an unsigned decimal integer that has no sign and no leading zeros.
-fn number(arg: &[u8]) -> Option<u64> {
-    let is_plain = arg == b"0" || !arg.starts_with(b"0") && arg.iter().all(u8::is_ascii_digit);
-    std::str::from_utf8(arg).ok().filter(|_| is_plain)?.parse().ok()
+fn parse_number(arg: &[u8]) -> Option<u64> {
+    let is_canonical = arg == b"0" || !arg.starts_with(b"0") && arg.iter().all(u8::is_ascii_digit);
+    std::str::from_utf8(arg).ok().filter(|_| is_canonical)?.parse().ok()
 }
 
 #[cfg(test)]

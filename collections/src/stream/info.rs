@@ -105,11 +105,11 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         _ => return Err(CollectionError::INVALID_OPTIONS),
     };
     let (stats, groups) = (StreamStats::of(key), Group::all(key));
-    let nodes = trim::node_count(key);
+    let blocks = trim::block_count(key);
     let mut fields = vec![
         ("length", CollectionReply::count(key.len(ElementKind::StreamEntry))),
-        ("radix-tree-keys", CollectionReply::count(nodes)),
-        ("radix-tree-nodes", CollectionReply::count(nodes + 1)),
+        ("radix-tree-keys", CollectionReply::count(blocks)),
+        ("radix-tree-nodes", CollectionReply::count(blocks + 1)),
         ("last-generated-id", id_reply(stats.head.last_id)),
         ("max-deleted-entry-id", id_reply(stats.head.max_deleted_id)),
         ("entries-added", integer_reply(stats.head.entries_added)),
@@ -121,8 +121,9 @@ pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         let groups = groups.iter().map(|group| describe_group(key, group, &stats, count));
         fields.push(("groups", CollectionReply::Array(groups.collect())));
     } else {
-        let at = |rank: Option<usize>| {
-            rank.and_then(|rank| key.iter(ElementKind::StreamEntry, rank).next())
+        let at = |index: Option<usize>| {
+            index
+                .and_then(|index| key.iter(ElementKind::StreamEntry, index).next())
                 .map_or(CollectionReply::Nil, to_reply)
         };
         fields.push(("groups", CollectionReply::count(groups.len())));

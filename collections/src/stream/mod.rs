@@ -241,9 +241,10 @@ fn xsetid(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Coll
             "ERR The entries_added specified in XSETID is smaller than the target stream length",
         ));
     }
-    let heads: Vec<u8> = Head::all(key).filter(|(_, head)| head.last_id > id).map(|(rank, _)| rank).collect();
+    let ranks_beyond_id: Vec<u8> =
+        Head::all(key).filter(|(_, head)| head.last_id > id).map(|(rank, _)| rank).collect();
     (0..=SHARED_RANK).for_each(|rank| gaps::clear(key, rank));
-    heads.into_iter().for_each(|rank| Head::update(key, rank, |head| head.last_id = id));
+    ranks_beyond_id.into_iter().for_each(|rank| Head::update(key, rank, |head| head.last_id = id));
     Head::update(key, key.primary_rank(), |head| {
         let added_by_others = current.entries_added.wrapping_sub(head.entries_added);
         *head = Head {
@@ -263,7 +264,7 @@ fn display_name(name: &[u8]) -> String {
 }
 
 /// The total number of consumers in all groups.
-pub fn consumers(elements: &Elements) -> usize {
+pub fn consumer_count(elements: &Elements) -> usize {
     state::consumer_count(elements)
 }
 

@@ -116,7 +116,7 @@ fn touch_consumer(key: &mut KeyWriteSet, group: &Group, name: &[u8]) -> Consumer
 }
 
 /// The options that `XCLAIM` or `XAUTOCLAIM` applies to each entry that it claims.
-struct Claim {
+struct ClaimOptions {
     min_idle_ms: u64,
     delivered_ms: u64,
     retry_count: Option<u64>,
@@ -126,12 +126,16 @@ struct Claim {
     last_id: Id,
 }
 
-impl Claim {
-    fn new(key: &KeyWriteSet, min_idle: &[u8], error_text: &'static str) -> Result<Claim, CollectionError> {
+impl ClaimOptions {
+    fn new(
+        key: &KeyWriteSet,
+        min_idle: &[u8],
+        error_text: &'static str,
+    ) -> Result<ClaimOptions, CollectionError> {
         let min_idle = parse_integer(min_idle).ok_or(CollectionError::text(error_text))?;
         let min_idle_ms = u64::try_from(min_idle).unwrap_or(0);
         let (is_forced, is_just_id) = (false, false);
-        Ok(Claim {
+        Ok(ClaimOptions {
             min_idle_ms,
             delivered_ms: key.now().0,
             retry_count: None,
@@ -226,7 +230,7 @@ impl Claim {
 pub(super) fn xclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let [key_name, group, consumer, min_idle, rest @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let mut group = find(key, key_name, group)?;
-    let mut claim = Claim::new(key, min_idle, "ERR Invalid min-idle-time argument for XCLAIM")?;
+    let mut claim = ClaimOptions::new(key, min_idle, "ERR Invalid min-idle-time argument for XCLAIM")?;
     let ids: Vec<Id> = rest.iter().map_while(|arg| Id::parse(arg, 0).ok()).collect();
     claim.parse_options(key, rest.get(ids.len()..).unwrap_or_default())?;
     check_stream_name(consumer)?;
@@ -270,7 +274,7 @@ pub(super) fn xautoclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collec
     let [name, group, consumer, min_idle, start, options @ ..] = args else {
         return Err(CollectionError::SYNTAX);
     };
-    let mut claim = Claim::new(key, min_idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
+    let mut claim = ClaimOptions::new(key, min_idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
     let (start, mut count, mut rest) = (Id::parse_start(start)?, 100, options);
     while !rest.is_empty() {
         rest = match rest {

@@ -171,7 +171,7 @@ pub(super) fn xreadgroup(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collec
     let mut consumer =
         existing.clone().unwrap_or(Consumer { name: consumer.to_vec(), seen_ms: 0, active_ms: None });
     let reply = match start {
-        Some(start) => CollectionReply::Array(history(key, &group, &consumer.name, start, count)),
+        Some(start) => CollectionReply::Array(redeliver_pending(key, &group, &consumer.name, start, count)),
         None => {
             let delivered = deliver(key, &mut group, count.min(pending_entries_max(&consumer.name)));
             if !is(ack_mode, "noack") && !delivered.is_empty() {
@@ -208,7 +208,7 @@ fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, C
             .find(|(cursor_rank, _)| *cursor_rank == rank)
             .map_or(group.last_delivered_id, |(_, cursor)| *cursor)
     };
-    let first = cursors.iter().map(|(_, cursor)| *cursor).min().unwrap_or(group.last_delivered_id);
+    let lowest_cursor = cursors.iter().map(|(_, cursor)| *cursor).min().unwrap_or(group.last_delivered_id);
     let is_new = |entry: &&Element| id_of(entry) > cursor_of(writer_rank(entry));
     // First deliver the entries that arrived late, after the group's cursor had passed their IDs.
     let late = gaps::late_entries(key, cursors.iter().map(|(rank, _)| *rank));
@@ -222,7 +222,8 @@ fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, C
         missed.map(|entry| (id_of(entry), to_reply(entry))).collect();
     let (missed_count, count) = (delivered.len(), count - delivered.len());
     // Then deliver the entries after the cursors.
-    let entries = key.iter(ElementKind::StreamEntry, count_through(key, first)).filter(is_new).take(count);
+    let entries =
+        key.iter(ElementKind::StreamEntry, count_through(key, lowest_cursor)).filter(is_new).take(count);
     delivered.extend(entries.map(|entry| (id_of(entry), to_reply(entry))));
     group.delivered_late_ids.extend(delivered.iter().map(|(id, _)| *id).filter(|id| late.contains(id)));
     let stats = StreamStats::of(key);
@@ -245,7 +246,7 @@ fn deliver(key: &mut KeyWriteSet, group: &mut Group, count: usize) -> Vec<(Id, C
 
 /// Returns up to `count` of the consumer's pending entries after `start`. This counts as another delivery of
 /// each entry, so it updates the entry's delivery time and delivery count.
-fn history(
+fn redeliver_pending(
     key: &mut KeyWriteSet,
     group: &Group,
     consumer: &[u8],

@@ -35,15 +35,15 @@ const KIND: ElementKind = ElementKind::Stream;
 const GROUP_SHIFT: u32 = 86;
 const SECTION_SHIFT: u32 = 84;
 const RANK_BITS: u32 = 4;
-const CONSUMERS: u128 = 1;
-const PENDING: u128 = 2;
-const PENDING_HASHED: u128 = 3;
+const CONSUMERS_SECTION: u128 = 1;
+const PENDING_SECTION: u128 = 2;
+const HASHED_PENDING_SECTION: u128 = 3;
 
 const MS_BITS: u32 = 44;
 const SEQUENCE_BITS: u32 = 36;
 
-fn element_id(group: u128, section: u128, rest: u128, rank: u8) -> ElementId {
-    let raw = group << GROUP_SHIFT | section << SECTION_SHIFT | rest << RANK_BITS | u128::from(rank);
+fn element_id(group: u128, section: u128, item: u128, rank: u8) -> ElementId {
+    let raw = group << GROUP_SHIFT | section << SECTION_SHIFT | item << RANK_BITS | u128::from(rank);
     ElementId { kind: KIND, raw }
 }
 
@@ -306,7 +306,7 @@ pub(super) struct Consumer {
 
 impl Group {
     fn consumer_element_id(&self, name: &[u8]) -> ElementId {
-        element_id(self.number, CONSUMERS, hash(name, 80), SHARED_RANK)
+        element_id(self.number, CONSUMERS_SECTION, hash(name, 80), SHARED_RANK)
     }
 
     pub(super) fn consumer(&self, key: &KeyWriteSet, name: &[u8]) -> Option<Consumer> {
@@ -315,7 +315,10 @@ impl Group {
 
     /// All consumers, sorted by name.
     pub(super) fn consumers(&self, key: &KeyWriteSet) -> Vec<Consumer> {
-        let (first, end) = (element_id(self.number, CONSUMERS, 0, 0), element_id(self.number, PENDING, 0, 0));
+        let (first, end) = (
+            element_id(self.number, CONSUMERS_SECTION, 0, 0),
+            element_id(self.number, PENDING_SECTION, 0, 0),
+        );
         let elements = key.iter(KIND, key.rank_of(first)).take_while(|element| element.id < end);
         let mut consumers: Vec<Consumer> = elements.map(Consumer::decode).collect();
         consumers.sort_unstable_by(|one, other| one.name.cmp(&other.name));
@@ -383,7 +386,7 @@ impl Pending {
         varint::put(&mut value, self.delivery_count);
         value.extend_from_slice(&self.consumer);
         let name = self.id.0.to_be_bytes();
-        let is_hashed = self.element_id.raw >> SECTION_SHIFT & 3 == PENDING_HASHED;
+        let is_hashed = self.element_id.raw >> SECTION_SHIFT & 3 == HASHED_PENDING_SECTION;
         key.put_by_id(self.element_id, if is_hashed { &name } else { b"" }, &value);
     }
 }
@@ -394,9 +397,9 @@ impl Group {
         let (ms, sequence) = id.parts();
         if ms >> MS_BITS == 0 && sequence >> SEQUENCE_BITS == 0 {
             let id = u128::from(ms) << SEQUENCE_BITS | u128::from(sequence);
-            return element_id(self.number, PENDING, id, rank);
+            return element_id(self.number, PENDING_SECTION, id, rank);
         }
-        element_id(self.number, PENDING_HASHED, hash(&id.0.to_be_bytes(), 80), rank)
+        element_id(self.number, HASHED_PENDING_SECTION, hash(&id.0.to_be_bytes(), 80), rank)
     }
 
     /// Creates the pending entry for the first delivery of `id`, to `consumer`, at the current time.
@@ -431,9 +434,10 @@ impl Group {
         let pending_from = |first: ElementId| {
             key.iter(KIND, key.rank_of(first)).take_while(is_in_group(self.number)).map(Pending::decode)
         };
-        let mut hashed = pending_from(element_id(self.number, PENDING_HASHED, 0, 0)).peekable();
+        let mut hashed = pending_from(element_id(self.number, HASHED_PENDING_SECTION, 0, 0)).peekable();
         if hashed.peek().is_some() {
-            let mut all: Vec<Pending> = pending_from(element_id(self.number, PENDING, 0, 0)).collect();
+            let mut all: Vec<Pending> =
+                pending_from(element_id(self.number, PENDING_SECTION, 0, 0)).collect();
             all.retain(|pending| pending.id >= start);
             all.sort_by_key(|pending| pending.id);
             all.dedup_by_key(|pending| pending.id);
@@ -441,7 +445,7 @@ impl Group {
         }
         let (ms, sequence) = start.parts();
         let first = if ms >> MS_BITS != 0 {
-            element_id(self.number, PENDING_HASHED, 0, 0)
+            element_id(self.number, HASHED_PENDING_SECTION, 0, 0)
         } else {
             self.pending_element_id(Id::new(ms, sequence.min((1 << SEQUENCE_BITS) - 1)), 0)
         };
@@ -456,7 +460,7 @@ impl Group {
 pub(super) fn consumer_count(elements: &Elements) -> usize {
     let is_consumer = |element: &&Element| {
         let raw = element.id.raw;
-        raw >> SECTION_SHIFT & 3 == CONSUMERS && raw >> GROUP_SHIFT != 0
+        raw >> SECTION_SHIFT & 3 == CONSUMERS_SECTION && raw >> GROUP_SHIFT != 0
     };
     elements.iter(KIND, 0).filter(is_consumer).count()
 }

@@ -294,9 +294,9 @@ fn sorted<'a>(ids: impl Iterator<Item = &'a Vec<u8>>) -> Vec<Vec<u8>> {
 /// Every ten minutes for a year, an entry is added, read, acknowledged and removed. The test runs with each
 /// way of removing entries: `MAXLEN`, `MAXLEN ~` and `XDEL`.
 #[test]
-fn a_stream_that_has_run_for_a_year_has_few_more_rows_than_entries() {
+fn a_stream_that_has_run_for_a_year_does_not_accumulate_tombstones() {
     const STEPS: u64 = 365 * 24 * 6;
-    for (add, is_deleted, has_stuck_entry) in [
+    for (add, uses_xdel, has_stuck_entry) in [
         ("xadd maxlen 10 * a b", false, true),
         ("xadd maxlen ~ 10 * a b", false, false),
         ("xadd * a b", true, false),
@@ -314,13 +314,13 @@ fn a_stream_that_has_run_for_a_year_has_few_more_rows_than_entries() {
                 }
                 let id = String::from_utf8(id).unwrap();
                 side.run(clock + 2, &format!("xack g {id}"));
-                if is_deleted {
+                if uses_xdel {
                     side.run(clock + 3, &format!("xdel {id}"));
                 }
             }
             rows_max = rows_max.max(side.elements.rows().count());
         }
         let bound = if add.contains('~') { 350 } else { 200 };
-        assert!(rows_max <= bound, "{add} {is_deleted} {has_stuck_entry}: {rows_max} rows");
+        assert!(rows_max <= bound, "{add} {uses_xdel} {has_stuck_entry}: {rows_max} rows");
     }
 }

@@ -10,9 +10,9 @@ use crate::{CollectionError, KeyWriteSet};
 /// Redis stores a stream in *blocks* of this many entries by default (`stream-node-max-entries`), and
 /// approximate trimming (`~`) removes only whole blocks. Gyre has no such blocks, but computes where their
 /// boundaries would be, so that it removes the same entries as Redis.
-const NODE_ENTRIES: usize = 100;
+const ENTRIES_PER_BLOCK: usize = 100;
 /// The default `LIMIT`: the maximum number of entries that one approximate trim (`~`) removes.
-const LIMIT_DEFAULT: usize = 100 * NODE_ENTRIES;
+const LIMIT_DEFAULT: usize = 100 * ENTRIES_PER_BLOCK;
 
 /// The entries to keep.
 #[derive(Clone, Copy, Debug)]
@@ -57,8 +57,8 @@ impl Options {
                 Some(limit.map_err(|_| CollectionError::text("ERR The LIMIT argument must be >= 0."))?);
             return Ok(Some(rest));
         }
-        let is_length = name.eq_ignore_ascii_case(b"maxlen");
-        if !is_length && !name.eq_ignore_ascii_case(b"minid") {
+        let is_maxlen = name.eq_ignore_ascii_case(b"maxlen");
+        if !is_maxlen && !name.eq_ignore_ascii_case(b"minid") {
             return Ok(None);
         }
         if self.strategy.is_some() {
@@ -74,7 +74,7 @@ impl Options {
             [threshold, rest @ ..] => (threshold, rest),
             [] => return Ok(None),
         };
-        self.strategy = Some(if is_length {
+        self.strategy = Some(if is_maxlen {
             let length = usize::try_from(integer(threshold)?);
             Strategy::MaxLen(
                 length.map_err(|_| CollectionError::text("ERR The MAXLEN argument must be >= 0."))?,
@@ -122,7 +122,7 @@ impl Trim {
         };
         let count = match self.approximate_limit {
             None => surplus,
-            Some(max) => whole_nodes(added, length, surplus.min(max)),
+            Some(max) => entries_in_whole_blocks(added, length, surplus.min(max)),
         };
         if count == 0 {
             return 0;
@@ -136,29 +136,29 @@ impl Trim {
 
 /// The number of entries that the first block would still hold in Redis, if `added` entries were ever added
 /// to the stream and `length` of them remain.
-fn first_node_len(added: u64, length: usize) -> usize {
-    let removed = added.saturating_sub(length as u64) % NODE_ENTRIES as u64;
-    NODE_ENTRIES - usize::try_from(removed).unwrap_or(0)
+fn first_block_len(added: u64, length: usize) -> usize {
+    let removed = added.saturating_sub(length as u64) % ENTRIES_PER_BLOCK as u64;
+    ENTRIES_PER_BLOCK - usize::try_from(removed).unwrap_or(0)
 }
 
 /// How many of `surplus` entries Redis would remove, given that it removes only whole blocks.
-fn whole_nodes(added: u64, length: usize, surplus: usize) -> usize {
-    let first = first_node_len(added, length);
+fn entries_in_whole_blocks(added: u64, length: usize, surplus: usize) -> usize {
+    let first = first_block_len(added, length);
     match surplus.checked_sub(first) {
         _ if surplus == length => length,
-        Some(more) => first + more / NODE_ENTRIES * NODE_ENTRIES,
+        Some(more) => first + more / ENTRIES_PER_BLOCK * ENTRIES_PER_BLOCK,
         None => 0,
     }
 }
 
 /// The number of blocks in which Redis would store the stream.
-pub(super) fn node_count(key: &KeyWriteSet) -> usize {
+pub(super) fn block_count(key: &KeyWriteSet) -> usize {
     let length = key.len(ElementKind::StreamEntry);
     if length == 0 {
         0
     } else {
         1 + length
-            .saturating_sub(first_node_len(Head::aggregate(key).entries_added, length))
-            .div_ceil(NODE_ENTRIES)
+            .saturating_sub(first_block_len(Head::aggregate(key).entries_added, length))
+            .div_ceil(ENTRIES_PER_BLOCK)
     }
 }

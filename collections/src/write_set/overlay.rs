@@ -15,7 +15,7 @@ use super::{End, UNCOMMITTED};
 #[derive(Clone, Debug)]
 pub(super) struct Overlay {
     /// The key's elements before any change.
-    base: Elements,
+    original: Elements,
     /// The new state of each changed element ID; `None` if removed.
     changed: BTreeMap<ElementId, Option<Element>>,
     /// The change in element count relative to `original`, for each kind.
@@ -37,9 +37,9 @@ pub(super) struct Overlay {
 }
 
 impl Overlay {
-    pub(super) fn new(base: Elements) -> Overlay {
+    pub(super) fn new(original: Elements) -> Overlay {
         Overlay {
-            base,
+            original,
             changed: BTreeMap::new(),
             len_delta: [0; ElementKind::COUNT],
             has_puts: false,
@@ -53,10 +53,10 @@ impl Overlay {
     /// All elements, with the changes merged in.
     pub(super) fn all(&self) -> &Elements {
         if self.changed.is_empty() {
-            return &self.base;
+            return &self.original;
         }
         self.merged.get_or_init(|| {
-            let mut merged = self.base.clone();
+            let mut merged = self.original.clone();
             self.changed
                 .iter()
                 .for_each(|(id, element)| merged.overwrite(*id, UNCOMMITTED, element.as_ref()));
@@ -70,7 +70,7 @@ impl Overlay {
     }
 
     pub(super) fn get(&self, id: ElementId) -> Option<&Element> {
-        self.changed.get(&id).map_or_else(|| self.base.get(id), Option::as_ref)
+        self.changed.get(&id).map_or_else(|| self.original.get(id), Option::as_ref)
     }
 
     /// Sets or removes the element with ID `id`. `existed` is whether it existed before.
@@ -82,9 +82,10 @@ impl Overlay {
         for (end, outermost_position) in
             self.outermost_position.iter_mut().filter(|_| id.kind == ElementKind::List)
         {
-            let high = id.halves().0;
+            let position = id.halves().0;
             *outermost_position = Some(
-                outermost_position.map_or(high, |outermost_position| end.farther(outermost_position, high)),
+                outermost_position
+                    .map_or(position, |outermost_position| end.farther(outermost_position, position)),
             );
         }
         if let Some(merged) = self.merged.get_mut() {
@@ -96,32 +97,32 @@ impl Overlay {
     /// Number of elements of `kind`.
     pub(super) fn len(&self, kind: ElementKind) -> usize {
         let len_delta = self.len_delta.get(kind as usize).copied().unwrap_or_default();
-        self.base.len(kind).saturating_add_signed(len_delta)
+        self.original.len(kind).saturating_add_signed(len_delta)
     }
 
     /// The collection's kind, or `None` if it is empty.
     pub(super) fn kind(&self) -> Option<ElementKind> {
-        let has_any = |kind: &ElementKind| self.len(*kind) > 0 || self.base.has_omitted(*kind);
+        let has_any = |kind: &ElementKind| self.len(*kind) > 0 || self.original.has_omitted(*kind);
         ElementKind::TYPES.into_iter().find(has_any)
     }
 
     /// Whether all changes are removals and the `merged` copy has not been built.
-    fn has_only_removals(&self) -> bool {
+    fn has_only_unmerged_removals(&self) -> bool {
         !self.has_puts && self.merged.get().is_none()
     }
 
     /// The element at one end of a list, or the lowest or highest member of a sorted set.
     pub(super) fn outermost(&mut self, kind: ElementKind, end: End) -> Option<&Element> {
-        if !self.has_only_removals() {
+        if !self.has_only_unmerged_removals() {
             return nth(self.all(), kind, end, 0);
         }
         let removed_from_end = self.removed_from_end.entry((kind, end)).or_default();
-        while let Some(element) = nth(&self.base, kind, end, *removed_from_end)
+        while let Some(element) = nth(&self.original, kind, end, *removed_from_end)
             && self.changed.contains_key(&element.id)
         {
             *removed_from_end += 1;
         }
-        nth(&self.base, kind, end, *removed_from_end)
+        nth(&self.original, kind, end, *removed_from_end)
     }
 
     /// The trim watermark that can record the removal of the list element `removed`, as the watermark's
@@ -130,9 +131,9 @@ impl Overlay {
     pub(super) fn trim_watermark_for(&self, removed: ElementId) -> Option<(ElementId, u64)> {
         let is_right = removed.halves().0 >= LIST_MIDDLE;
         let side = self.sides.get(usize::from(is_right))?;
-        self.base.list_watermark_after_pop(
+        self.original.list_watermark_after_pop(
             removed,
-            *side.get_or_init(|| self.base.list_side(is_right, &self.changed)),
+            *side.get_or_init(|| self.original.list_side(is_right, &self.changed)),
         )
     }
 
@@ -148,14 +149,14 @@ impl Overlay {
 
     /// The element of `kind` at `index` in `original`. Returns `None` if that element has been removed, or if
     /// [`Overlay::has_only_unmerged_removals`] is false.
-    pub(super) fn unchanged_base_element(&self, kind: ElementKind, index: usize) -> Option<&Element> {
-        let element = self.base.nth(kind, index).filter(|_| self.has_only_removals())?;
+    pub(super) fn unchanged_original_element(&self, kind: ElementKind, index: usize) -> Option<&Element> {
+        let element = self.original.nth(kind, index).filter(|_| self.has_only_unmerged_removals())?;
         (!self.changed.contains_key(&element.id)).then_some(element)
     }
 
     /// Number of elements of `kind` in `original`.
-    pub(super) fn base_len(&self, kind: ElementKind) -> usize {
-        self.base.len(kind)
+    pub(super) fn original_len(&self, kind: ElementKind) -> usize {
+        self.original.len(kind)
     }
 }
 

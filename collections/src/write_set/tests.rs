@@ -157,7 +157,7 @@ proptest! {
 }
 
 #[test]
-fn a_queue_that_has_run_for_a_year_has_no_more_rows_than_elements() {
+fn a_queue_that_has_run_for_a_year_does_not_accumulate_tombstones() {
     const STEPS: u64 = 365 * 24 * 60;
     const STEP_MS: u64 = 60_000;
     for (push, pop) in [(End::Left, End::Right), (End::Right, End::Left), (End::Left, End::Left)] {

@@ -18,17 +18,17 @@ const DEPTH_MAX: i64 = 2000;
 #[derive(Clone, Copy)]
 pub(crate) struct Settings {
     /// Whether sparse arrays are encoded as objects. Otherwise, encoding a sparse array fails.
-    converts_sparse: bool,
+    encodes_sparse_as_object: bool,
     /// An array is sparse if its largest index exceeds its number of items times this ratio. 0 disables the
     /// check.
     sparse_ratio: i64,
     /// An array whose largest index is at most this number never counts as sparse.
-    sparse_safe: i64,
+    never_sparse_length_max: i64,
     encode_depth_max: i64,
     decode_depth_max: i64,
-    encode_invalid: InvalidNumbers,
+    encode_invalid_numbers: InvalidNumbers,
     /// Whether decoding accepts numbers that JSON forbids, such as NaN, infinity and hexadecimal numbers.
-    decodes_invalid: bool,
+    decodes_invalid_numbers: bool,
     /// The number of significant digits of an encoded number.
     precision: i64,
     /// The value of `cjson.encode_keep_buffer`. Scripts can set it for compatibility, but it has no effect.
@@ -47,13 +47,13 @@ enum InvalidNumbers {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            converts_sparse: false,
+            encodes_sparse_as_object: false,
             sparse_ratio: 2,
-            sparse_safe: 10,
+            never_sparse_length_max: 10,
             encode_depth_max: 1000,
             decode_depth_max: 1000,
-            encode_invalid: InvalidNumbers::Error,
-            decodes_invalid: true,
+            encode_invalid_numbers: InvalidNumbers::Error,
+            decodes_invalid_numbers: true,
             precision: 14,
             keeps_buffer: true,
         }
@@ -98,13 +98,13 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         &table,
         "encode_sparse_array",
         with_settings(|args, settings| {
-            expect_at_most(args, 3)?;
-            let converts = boolean_setting(args, 1, &mut settings.converts_sparse)?;
+            expect_args_at_most(args, 3)?;
+            let converts = boolean_setting(args, 1, &mut settings.encodes_sparse_as_object)?;
             let ratio = integer_setting(args, 2, &mut settings.sparse_ratio, 0, i64::from(i32::MAX))?;
             Ok(vec![
                 converts,
                 ratio,
-                integer_setting(args, 3, &mut settings.sparse_safe, 0, i64::from(i32::MAX))?,
+                integer_setting(args, 3, &mut settings.never_sparse_length_max, 0, i64::from(i32::MAX))?,
             ])
         }),
     )?;
@@ -113,7 +113,7 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         &table,
         "encode_max_depth",
         with_settings(|args, settings| {
-            expect_at_most(args, 1)?;
+            expect_args_at_most(args, 1)?;
             Ok(vec![integer_setting(args, 1, &mut settings.encode_depth_max, 1, i64::from(i32::MAX))?])
         }),
     )?;
@@ -122,7 +122,7 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         &table,
         "decode_max_depth",
         with_settings(|args, settings| {
-            expect_at_most(args, 1)?;
+            expect_args_at_most(args, 1)?;
             Ok(vec![integer_setting(args, 1, &mut settings.decode_depth_max, 1, i64::from(i32::MAX))?])
         }),
     )?;
@@ -131,7 +131,7 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         &table,
         "encode_number_precision",
         with_settings(|args, settings| {
-            expect_at_most(args, 1)?;
+            expect_args_at_most(args, 1)?;
             Ok(vec![integer_setting(args, 1, &mut settings.precision, 1, 14)?])
         }),
     )?;
@@ -140,7 +140,7 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         &table,
         "encode_keep_buffer",
         with_settings(|args, settings| {
-            expect_at_most(args, 1)?;
+            expect_args_at_most(args, 1)?;
             Ok(vec![boolean_setting(args, 1, &mut settings.keeps_buffer)?])
         }),
     )?;
@@ -149,11 +149,11 @@ pub(crate) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> mlua::Result<
         &table,
         "decode_invalid_numbers",
         with_settings(|args, settings| {
-            expect_at_most(args, 1)?;
-            Ok(vec![boolean_setting(args, 1, &mut settings.decodes_invalid)?])
+            expect_args_at_most(args, 1)?;
+            Ok(vec![boolean_setting(args, 1, &mut settings.decodes_invalid_numbers)?])
         }),
     )?;
-    register(lua, &table, "encode_invalid_numbers", with_settings(encode_invalid))?;
+    register(lua, &table, "encode_invalid_numbers", with_settings(encode_invalid_numbers))?;
     table.raw_set("null", Value::NULL)?;
     table.raw_set("_NAME", "cjson")?;
     table.raw_set("_VERSION", "2.1.0")?;
@@ -164,7 +164,7 @@ fn expect_arg_count(args: &Arguments<'_>, count: usize) -> Result<(), NativeErro
     if args.len() == count { Ok(()) } else { Err(args.bad_argument(1, "expected 1 argument")) }
 }
 
-fn expect_at_most(args: &Arguments<'_>, count: usize) -> Result<(), NativeError> {
+fn expect_args_at_most(args: &Arguments<'_>, count: usize) -> Result<(), NativeError> {
     if args.len() <= count { Ok(()) } else { Err(args.bad_argument(count + 1, "found too many arguments")) }
 }
 
@@ -205,10 +205,10 @@ fn option(args: &Arguments<'_>, position: usize, options: &[&str]) -> Result<usi
 }
 
 /// `cjson.encode_invalid_numbers`: updates the setting if an argument is present, and returns its value.
-fn encode_invalid(args: &Arguments<'_>, settings: &mut Settings) -> Result<Vec<Value>, NativeError> {
-    expect_at_most(args, 1)?;
-    settings.encode_invalid = match args.get(1) {
-        Value::Nil => settings.encode_invalid,
+fn encode_invalid_numbers(args: &Arguments<'_>, settings: &mut Settings) -> Result<Vec<Value>, NativeError> {
+    expect_args_at_most(args, 1)?;
+    settings.encode_invalid_numbers = match args.get(1) {
+        Value::Nil => settings.encode_invalid_numbers,
         Value::Boolean(false) => InvalidNumbers::Error,
         Value::Boolean(true) => InvalidNumbers::Literal,
         _ => match option(args, 1, &["off", "on", "null"])? {
@@ -217,7 +217,7 @@ fn encode_invalid(args: &Arguments<'_>, settings: &mut Settings) -> Result<Vec<V
             _ => InvalidNumbers::Null,
         },
     };
-    Ok(vec![match settings.encode_invalid {
+    Ok(vec![match settings.encode_invalid_numbers {
         InvalidNumbers::Error => Value::Boolean(false),
         InvalidNumbers::Literal => Value::Boolean(true),
         InvalidNumbers::Null => Value::String(args.lua.create_string("null")?),

@@ -117,15 +117,15 @@ impl<'a> Reader<'a> {
                 return token;
             }
         }
-        let is_plain = matches!(self.byte(self.offset), b'-' | b'0'..=b'9');
+        let starts_like_json_number = matches!(self.byte(self.offset), b'-' | b'0'..=b'9');
         let is_invalid = self.is_invalid_number();
-        if !(is_plain || is_invalid && self.settings.decodes_invalid) {
+        if !(starts_like_json_number || is_invalid && self.settings.decodes_invalid_numbers) {
             return Token::Invalid("invalid token");
         }
-        if is_invalid && !self.settings.decodes_invalid {
+        if is_invalid && !self.settings.decodes_invalid_numbers {
             return Token::Invalid("invalid number");
         }
-        match number::read(self.rest().get(..NUMBER_BYTES_MAX).unwrap_or(self.rest())) {
+        match number::parse_prefix(self.rest().get(..NUMBER_BYTES_MAX).unwrap_or(self.rest())) {
             Some((number, length)) => {
                 self.work.charge(length);
                 self.offset += length;
@@ -178,7 +178,7 @@ impl<'a> Reader<'a> {
                 b'f' => 0x0c,
                 b'r' => b'\r',
                 b'u' => {
-                    let (character, length) = self.unicode().ok_or("invalid unicode escape code")?;
+                    let (character, length) = self.unicode_escape().ok_or("invalid unicode escape code")?;
                     text.extend(&character).or(Err(STOPPED))?;
                     self.offset += length;
                     continue;
@@ -192,7 +192,7 @@ impl<'a> Reader<'a> {
 
     /// Decodes the `\uXXXX` escape or surrogate pair at the current offset. Returns the character in UTF-8,
     /// and the length of the escape.
-    fn unicode(&self) -> Option<(Vec<u8>, usize)> {
+    fn unicode_escape(&self) -> Option<(Vec<u8>, usize)> {
         let unit = |offset: usize| {
             let digits = self
                 .text

@@ -74,7 +74,12 @@ impl Writer<'_> {
             largest = largest.max(index);
             items += 1;
         }
-        let Settings { sparse_ratio, sparse_safe, converts_sparse, .. } = *self.settings;
+        let Settings {
+            sparse_ratio,
+            never_sparse_length_max: sparse_safe,
+            encodes_sparse_as_object: converts_sparse,
+            ..
+        } = *self.settings;
         if sparse_ratio > 0 && largest > items.saturating_mul(sparse_ratio) && largest > sparse_safe {
             if !converts_sparse {
                 return Err(serialize_error(&Value::Table(table.clone()), "excessively sparse array"));
@@ -128,7 +133,7 @@ impl Writer<'_> {
             _ => 0.0,
         };
         if !number.is_finite() {
-            match self.settings.encode_invalid {
+            match self.settings.encode_invalid_numbers {
                 InvalidNumbers::Error => return Err(serialize_error(value, "must not be NaN or Inf")),
                 InvalidNumbers::Literal if number.is_nan() => {
                     self.out.extend(b"nan")?;

@@ -45,7 +45,7 @@ fn a_call_with_invalid_arguments_is_an_error() {
 }
 
 #[test]
-fn command_errors_are_raised_by_call_and_returned_by_pcall() {
+fn command_errors_are_raised_by_redis_call_and_returned_by_redis_pcall() {
     let wrong_type = Reply::error("WRONGTYPE Operation against a key");
     let raised = eval_with("local x = 1\nreturn redis.call('get')", &wrong_type).unwrap_err();
     let (text, location) = raised.split_once(" script: ").unwrap();

@@ -30,7 +30,7 @@ fn exhausting_the_stack_is_an_error() {
 }
 
 #[test]
-fn exhausting_the_memory_is_an_error_and_ends_the_interpreter() {
+fn exhausting_the_memory_is_an_error_and_discards_the_interpreter() {
     for text in [
         "local t = {} while true do t[#t + 1] = ('x'):rep(1e6) .. #t end",
         "local s = 'x' while true do s = s .. s end",

@@ -96,7 +96,7 @@ fn values() -> impl Strategy<Value = String> {
 
 /// The start of a script: it defines the deep comparison `same`, and ends where the expression for `value`
 /// must be appended.
-const DEEP_EQUAL: &str = "
+const COMPARISON_PRELUDE: &str = "
     local function same(a, b)
       if type(a) ~= 'table' or type(b) ~= 'table' then return a == b end
       for k, v in pairs(a) do if not same(v, b[k]) then return false end end
@@ -109,7 +109,7 @@ proptest! {
     #[test]
     fn values_round_trip_through_cjson_and_cmsgpack(value in values()) {
         let text = format!(
-            "{DEEP_EQUAL}{value} return {{same(value, cjson.decode(cjson.encode(value))), same(value, cmsgpack.unpack(cmsgpack.pack(value)))}}"
+            "{COMPARISON_PRELUDE}{value} return {{same(value, cjson.decode(cjson.encode(value))), same(value, cmsgpack.unpack(cmsgpack.pack(value)))}}"
         );
         prop_assert_eq!(eval(&text), Ok(Reply::Array(vec![Reply::Integer(1), Reply::Integer(1)])));
     }
@@ -138,8 +138,8 @@ proptest! {
             add(pcall(function() for a, b in string.gmatch(subject, pattern) do add(a, b) end end))
             return table.concat(out, ' ')";
         let expected: String = Lua::new().load(code).call((subject.as_str(), pattern.as_str(), replacement.as_str(), init)).unwrap();
-        let ours = format!("return (function(...) {code} end)(ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4]))");
-        let mut call = ScriptCall::new(ScriptCode::Script(ScriptSource::new(ours.as_bytes())));
+        let sandboxed_script = format!("return (function(...) {code} end)(ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4]))");
+        let mut call = ScriptCall::new(ScriptCode::Script(ScriptSource::new(sandboxed_script.as_bytes())));
         call.arguments = vec![subject.into_bytes(), pattern.into_bytes(), replacement.into_bytes(), init.to_string().into_bytes()];
         prop_assert_eq!(run(interpreter(), call, |_| Reply::Null).result, Ok(Reply::text(expected)));
     }

@@ -11,10 +11,10 @@ use crate::{
 };
 
 const MIB: usize = 1 << 20;
-const EXHAUSTED: &str =
+const BUDGET_EXHAUSTED_ERROR: &str =
     "ERR not enough memory: this node's memory budget for requests in progress is exhausted; retry later";
 /// Lua code that defines `s`, a string of 512 KiB, and `t`, a list that holds `s` 1,000 times.
-const LARGE: &str = "local s = ('x'):rep(2^19) local t = {} for i = 1, 1000 do t[i] = s end";
+const DEFINE_LARGE_VALUES: &str = "local s = ('x'):rep(2^19) local t = {} for i = 1, 1000 do t[i] = s end";
 
 fn interpreter_with(budget: &Arc<MemoryBudget>) -> Interpreter {
     Interpreter::new("7.4.0", budget).unwrap()
@@ -65,17 +65,20 @@ fn every_allocation_of_a_script_counts_against_the_budget() {
         "pcall(string.rep, s, 100) return 1",
         "coroutine.resume(coroutine.create(function() return table.concat(t) end)) return 1",
     ] {
-        let output = run_within(&budget, &format!("{LARGE} {text}"));
-        assert_eq!(output.result.err().as_deref(), Some(EXHAUSTED), "{text}");
+        let output = run_within(&budget, &format!("{DEFINE_LARGE_VALUES} {text}"));
+        assert_eq!(output.result.err().as_deref(), Some(BUDGET_EXHAUSTED_ERROR), "{text}");
         assert_eq!(budget.used_bytes(), 0, "{text}");
     }
     let call = ScriptCall { arguments: vec![vec![0; 9 * MIB]], ..script("return 1") };
-    assert_eq!(run(interpreter_with(&budget), call, |_| Reply::Null).result, Err(EXHAUSTED.to_string()));
+    assert_eq!(
+        run(interpreter_with(&budget), call, |_| Reply::Null).result,
+        Err(BUDGET_EXHAUSTED_ERROR.to_string())
+    );
 }
 
 #[test]
 fn one_script_cannot_take_all_of_a_large_budget() {
-    let message = eval_error(&format!("{LARGE} redis.call('echo', unpack(t))"));
+    let message = eval_error(&format!("{DEFINE_LARGE_VALUES} redis.call('echo', unpack(t))"));
     assert!(
         message.starts_with("ERR not enough memory: the buffers") && message.contains("256 MiB"),
         "{message}"
@@ -83,11 +86,12 @@ fn one_script_cannot_take_all_of_a_large_budget() {
 }
 
 #[test]
-fn garbage_is_collected_as_fast_as_large_strings_are_made() {
+fn temporary_large_strings_are_collected_before_they_exhaust_the_budget() {
     let budget = MemoryBudget::new(8 * MIB);
     for text in ["local _ = redis.call('get')", "local _ = s .. i", "pcall(function() return _G[s .. i] end)"]
     {
-        let output = run_within(&budget, &format!("{LARGE} for i = 1, 100 do {text} end return 1"));
+        let output =
+            run_within(&budget, &format!("{DEFINE_LARGE_VALUES} for i = 1, 100 do {text} end return 1"));
         assert_eq!(output.result, Ok(Reply::Integer(1)), "{text}");
     }
 }
@@ -102,15 +106,15 @@ fn running_scripts_share_the_budget_and_a_small_one_needs_none_of_it() {
     let used_interpreter = run_within(&budget, "return #('x'):rep(2^21)").interpreter.unwrap();
     let first = run_until_command(interpreter_with(&budget).begin(script(large_script)));
     assert!(budget.used_bytes() > 9 * MIB);
-    assert_eq!(run_within(&budget, large_script).result, Err(EXHAUSTED.to_string()));
+    assert_eq!(run_within(&budget, large_script).result, Err(BUDGET_EXHAUSTED_ERROR.to_string()));
 
-    let mut rest = budget.reservation();
-    while rest.grow(1024).is_ok() {}
+    let mut remaining_budget = budget.reservation();
+    while remaining_budget.grow(1024).is_ok() {}
     let small = "local t = {} for i = 1, 1e4 do t[i % 100] = cjson.encode({i}) end return redis.call('get')";
     for interpreter in [used_interpreter, interpreter_with(&budget)] {
         assert_eq!(run(interpreter, script(small), |_| Reply::Integer(1)).result, Ok(Reply::Integer(1)));
     }
-    drop((first, rest));
+    drop((first, remaining_budget));
     assert_eq!(budget.used_bytes(), 0);
     assert_eq!(run_within(&budget, large_script).result, Ok(Reply::Integer(20)));
 }
@@ -130,8 +134,10 @@ fn an_idle_interpreter_keeps_neither_arguments_nor_garbage() {
 #[test]
 fn logs_and_messages_are_bounded() {
     let budget = MemoryBudget::new(16 * MIB);
-    let output =
-        run_within(&budget, &format!("{LARGE} redis.log(0, unpack(t)) for _ = 1, 9 do redis.log(0, s) end"));
+    let output = run_within(
+        &budget,
+        &format!("{DEFINE_LARGE_VALUES} redis.log(0, unpack(t)) for _ = 1, 9 do redis.log(0, s) end"),
+    );
     assert_eq!((output.result, output.logs.len()), (Ok(Reply::Null), 2));
     for text in [
         "error(s)",
@@ -161,7 +167,7 @@ fn the_total_size_of_function_descriptions_is_limited() {
 }
 
 #[test]
-fn more_values_than_the_stack_holds_are_an_error() {
+fn a_script_survives_calls_whose_arguments_nearly_fill_the_lua_stack() {
     let strings = "local t = {} for i = 1, 7999 do t[i] = 'v' .. i end";
     for count in [7800, 7900, 7990, 7999] {
         for function in ["redis.call", "redis.log", "cmsgpack.pack", "bit.bor", "string.char"] {
@@ -174,7 +180,7 @@ fn more_values_than_the_stack_holds_are_an_error() {
 /// `mlua` addresses arguments and results by negative stack indexes, and Lua interprets the index -10000 as
 /// its registry, a table that scripts must not reach. So no call may pass or return 10,000 values.
 #[test]
-fn ten_thousand_values_do_not_reach_the_registry() {
+fn a_call_with_ten_thousand_arguments_or_results_is_an_error() {
     let spread = format!(
         "local function spread(n, f, ...) if n == 0 then return f(...) end return spread(n - 1, f, {} ...) end",
         "1, ".repeat(100)
@@ -189,7 +195,7 @@ fn ten_thousand_values_do_not_reach_the_registry() {
 }
 
 #[test]
-fn arguments_stay_reserved_while_their_conversion_pauses() {
+fn the_memory_of_arguments_stays_reserved_during_a_pause_in_their_conversion() {
     let budget = MemoryBudget::new(64 * MIB);
     let arguments = (0..32).map(|byte| vec![byte; MIB]).collect();
     let mut running = interpreter_with(&budget).begin(ScriptCall { arguments, ..script("return 1") });

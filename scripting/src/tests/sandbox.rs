@@ -99,7 +99,7 @@ fn bytecode_is_rejected() {
 }
 
 #[test]
-fn chunk_names_outlive_the_parser() {
+fn a_chunk_name_is_not_freed_during_parsing() {
     // CVE-2025-49844: in unpatched Lua, the garbage collector can free the chunk name (the source name in
     // error messages) while the parser still uses it. Besides patching that bug, Gyre ignores the name that a
     // script passes to `loadstring`, and uses a fixed one.

@@ -80,7 +80,7 @@ fn expensive_single_operations_pause() {
     let loops =
         operations.map(|operation| format!("while redis.call('again') do {operation} end\n")).concat();
     let mut running = after_setup(script(&format!("{SETUP} {loops} redis.call('end')")));
-    let mut pauses_until_call = |reply: Reply| {
+    let mut pauses_until_command = |reply: Reply| {
         let (mut step, mut pauses) = (running.resume(ScriptInput::Reply(reply)), 0);
         while matches!(step, ScriptStep::Pause) {
             (step, pauses) = (running.resume(ScriptInput::Continue), pauses + 1);
@@ -90,12 +90,12 @@ fn expensive_single_operations_pause() {
     };
     for operation in operations {
         let mut pauses = 0;
-        let has_paused = (0..8).any(|_| {
-            pauses += pauses_until_call(Reply::Integer(1));
+        let has_paused_enough = (0..8).any(|_| {
+            pauses += pauses_until_command(Reply::Integer(1));
             pauses >= 3
         });
-        assert!(has_paused, "{operation}: {pauses} pauses");
-        pauses_until_call(Reply::Null);
+        assert!(has_paused_enough, "{operation}: {pauses} pauses");
+        pauses_until_command(Reply::Null);
     }
 }
 
@@ -145,7 +145,7 @@ fn a_single_call_that_would_run_for_hours_can_be_stopped_in_any_context() {
 }
 
 #[test]
-fn lookups_in_a_table_of_colliding_keys_pause() {
+fn a_script_pauses_during_lookups_in_a_table_of_colliding_keys() {
     // Lua hashes a number by adding its two 32-bit halves, so all numbers that `key` returns have the same
     // hash.
     let text = "
@@ -165,13 +165,16 @@ fn long_strings_that_differ_in_a_few_bytes_do_not_collide() {
         let mut running = interpreter().begin(ScriptCall { arguments, ..script("return #ARGV") });
         pauses_until_done(&mut running, || ScriptInput::Continue).0
     };
-    let different = pauses(|id| format!("{id:08}").repeat(125));
-    assert!(pauses(|id| format!("{{id:{id:06},{}}}", "x".repeat(988))) <= different + 1);
-    assert!(pauses(|id| format!("{}{id:06}{}", "x".repeat(500), "x".repeat(494))) <= different + 1);
+    let pauses_for_dissimilar_strings = pauses(|id| format!("{id:08}").repeat(125));
+    assert!(pauses(|id| format!("{{id:{id:06},{}}}", "x".repeat(988))) <= pauses_for_dissimilar_strings + 1);
+    assert!(
+        pauses(|id| format!("{}{id:06}{}", "x".repeat(500), "x".repeat(494)))
+            <= pauses_for_dissimilar_strings + 1
+    );
 }
 
 #[test]
-fn converting_the_result_and_freeing_the_heap_pause() {
+fn a_script_pauses_while_its_result_is_converted_and_its_heap_is_freed() {
     for text in [
         "local t = {} for _ = 1, 17 do t = {t, t} end redis.call('go') return t",
         "local t = {} for i = 1, 3e5 do t[i] = {} end redis.call('go')",

@@ -55,10 +55,10 @@ pub fn authorize(
     user: &User,
     (command, args): (&Command, Args<'_>),
     origin: CommandOrigin,
-    client: impl FnOnce() -> Vec<u8>,
+    describe_client: impl FnOnce() -> Vec<u8>,
 ) -> Result<(), Denial> {
     let Err(denied) = user.check(command, args) else { return Ok(()) };
-    let violation = AclViolation::denied(origin, user, (command, args, denied), client());
+    let violation = AclViolation::denied(origin, user, (command, args, denied), describe_client());
     log.record(node.config.load().acllog_max_len, violation, node.now().wall);
     Err(Denial { denied, message: user.explain(command, denied) })
 }

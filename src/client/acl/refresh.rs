@@ -19,7 +19,7 @@ use gyre_cluster::level::{Consistency, Level};
 use gyre_cluster::outcome::Outcome;
 use gyre_storage::{Hlc, KeyRef, Record};
 
-use super::users::{USERS_DB, USERS_KEY, Users, entries};
+use super::users::{USERS_DB, USERS_KEY, Users, encoded_users};
 use super::{DEFAULT_USER_NAME, User};
 use crate::client::rpc;
 use crate::client::shared::SharedState;
@@ -58,8 +58,8 @@ pub fn load_persisted(node: &Node, users: &Users) -> Result<(), StartupError> {
 pub async fn run(worker: Rc<Worker>, shared: Arc<SharedState>) {
     loop {
         refresh(&worker, &shared.users).await;
-        let has_read = worker.node().has_users.load(Ordering::Relaxed);
-        tokio::time::sleep(if has_read { REFRESH_INTERVAL } else { RETRY_INTERVAL }).await;
+        let has_refreshed = worker.node().are_users_loaded.load(Ordering::Relaxed);
+        tokio::time::sleep(if has_refreshed { REFRESH_INTERVAL } else { RETRY_INTERVAL }).await;
     }
 }
 
@@ -88,8 +88,8 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
         notify_workers(worker).await;
         persist(node, merged.clone()).await;
     }
-    node.has_users.store(true, Ordering::Relaxed);
-    if !entries(&merged).eq(entries(&read)) && merged.rows(key).next().is_some() {
+    node.are_users_loaded.store(true, Ordering::Relaxed);
+    if !encoded_users(&merged).eq(encoded_users(&read)) && merged.rows(key).next().is_some() {
         // Write the rows that the replicas lack back to them. If that fails, the next refresh tries again.
         let written =
             worker.execute(|core, shell, now, tag| core.restore(shell, now, tag, key, merged)).await;
@@ -107,9 +107,9 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
 /// tombstones, so that the tombstones of deleted users do not accumulate in the copy.
 fn merge(earlier: &Record, read: &Record, purged_before: Hlc) -> Record {
     let (merged, key) = (earlier.merge(read), KeyRef::new(USERS_DB, USERS_KEY));
-    let is_complete = entries(&merged).eq(entries(read))
+    let lacks_only_old_tombstones = encoded_users(&merged).eq(encoded_users(read))
         && merged.rows(key).all(|row| row.version.hlc < purged_before || read.covers(&row));
-    if is_complete { read.clone() } else { merged }
+    if lacks_only_old_tombstones { read.clone() } else { merged }
 }
 
 /// Another member's reply to a request for its copy of the users.
@@ -133,14 +133,16 @@ fn combine_copies(copies: &[PeerCopy], read: &Record) -> Option<Record> {
         PeerCopy::Known(record) => Some(record.clone()),
         PeerCopy::Unknown | PeerCopy::NoReply => None,
     });
-    let is_conclusive = entries(read).next().is_some() || !copies.contains(&PeerCopy::NoReply);
+    let is_conclusive = encoded_users(read).next().is_some() || !copies.contains(&PeerCopy::NoReply);
     known.reduce(|all, one| all.merge(&one)).or(is_conclusive.then_some(Record::ABSENT))
 }
 
 fn install(node: &Node, users: &Users, record: Record) {
     users.install(record);
-    let is_open = |user: Arc<User>| user.allows_anonymous_login() && user.is_unrestricted();
-    node.restricts_anonymous.store(!users.get(DEFAULT_USER_NAME).is_some_and(is_open), Ordering::Release);
+    let permits_everything_anonymously =
+        |user: Arc<User>| user.allows_anonymous_login() && user.is_unrestricted();
+    node.restricts_anonymous
+        .store(!users.get(DEFAULT_USER_NAME).is_some_and(permits_everything_anonymously), Ordering::Release);
 }
 
 /// Returns once every worker has applied the current users to its connections.

@@ -134,7 +134,7 @@ impl Selector {
             [b'&', channel @ ..] => self.add_channels(channel)?,
             // When a user is stored, its rules are separated by whitespace. So the single rule
             // `+select|1 +@all` would be read back as two rules, the second of which permits every command.
-            [b'+' | b'-', name @ ..] if has_spaces(name) => return Err(RuleError::Syntax),
+            [b'+' | b'-', name @ ..] if has_whitespace_or_nul(name) => return Err(RuleError::Syntax),
             [sign @ (b'+' | b'-'), name @ ..] => {
                 let name = String::from_utf8_lossy(name).to_ascii_lowercase();
                 self.set_permission(&name, *sign == b'+')?;
@@ -214,7 +214,7 @@ impl Selector {
         if self.allows_all_keys {
             return Err(RuleError::PatternAfterAllKeys);
         }
-        if has_spaces(&added.pattern) {
+        if has_whitespace_or_nul(&added.pattern) {
             return Err(RuleError::Syntax);
         }
         match self.keys.iter_mut().find(|existing| existing.pattern == added.pattern) {
@@ -231,7 +231,7 @@ impl Selector {
         if self.allows_all_channels {
             return Err(RuleError::PatternAfterAllChannels);
         }
-        if has_spaces(pattern) {
+        if has_whitespace_or_nul(pattern) {
             return Err(RuleError::Syntax);
         }
         if !self.channels.iter().any(|existing| existing == pattern) {
@@ -267,7 +267,7 @@ impl Selector {
 
     /// Checks whether the selector permits running `command` with `args`.
     pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
-        if !self.permits(command, args) {
+        if !self.permits_command(command, args) {
             return Err(Denied::Command);
         }
         if !self.allows_all_keys {
@@ -288,28 +288,30 @@ impl Selector {
         Ok(())
     }
 
-    fn permits(&self, command: &Command, args: Args<'_>) -> bool {
-        let is_first = |(command_index, argument): &(usize, String)| {
+    fn permits_command(&self, command: &Command, args: Args<'_>) -> bool {
+        let matches_first_argument = |(command_index, argument): &(usize, String)| {
             *command_index == command.index() && args.len() > 1 && is(args.arg(1), argument)
         };
         command.flags.contains("no_auth")
             || self.commands.get(command.index()) == Some(&true)
-            || self.first_arguments.iter().any(is_first)
+            || self.first_arguments.iter().any(matches_first_argument)
     }
 
     fn permits_key(&self, key: &[u8], reads: bool, writes: bool) -> bool {
-        let permits =
+        let has_needed_access =
             |key_pattern: &KeyPattern| (key_pattern.reads || !reads) && (key_pattern.writes || !writes);
-        self.keys.iter().any(|key_pattern| permits(key_pattern) && glob::matches(&key_pattern.pattern, key))
+        self.keys
+            .iter()
+            .any(|key_pattern| has_needed_access(key_pattern) && glob::matches(&key_pattern.pattern, key))
     }
 
     /// Whether the selector's key patterns permit reading `key`.
-    pub fn reads_key(&self, key: &[u8]) -> bool {
+    pub fn may_read_key(&self, key: &[u8]) -> bool {
         self.allows_all_keys || self.permits_key(key, true, false)
     }
 
     /// Whether the selector's key patterns permit reading every key.
-    pub fn reads_all_keys(&self) -> bool {
+    pub fn may_read_all_keys(&self) -> bool {
         self.allows_all_keys
             || self.keys.iter().any(|key_pattern| key_pattern.reads && key_pattern.pattern == b"*")
     }
@@ -350,18 +352,18 @@ impl KeyPattern {
 
 /// The indexes of the arguments of `command` that are channels, and whether they are patterns. The range is
 /// empty for the commands that unsubscribe, because unsubscribing needs no permission.
-fn channels_of(command: &Command, arguments: usize) -> (std::ops::Range<usize>, bool) {
+fn channels_of(command: &Command, argument_count: usize) -> (std::ops::Range<usize>, bool) {
     match command.name {
         "publish" | "spublish" => (1..2, false),
-        "subscribe" | "ssubscribe" => (1..arguments, false),
-        "psubscribe" => (1..arguments, true),
+        "subscribe" | "ssubscribe" => (1..argument_count, false),
+        "psubscribe" => (1..argument_count, true),
         _ => (0..0, false),
     }
 }
 
 /// Whether a name or pattern contains whitespace or a NUL byte. Neither is allowed, as in Redis: whitespace
 /// separates one rule from the next.
-pub fn has_spaces(text: &[u8]) -> bool {
+pub fn has_whitespace_or_nul(text: &[u8]) -> bool {
     text.iter().any(|byte| *byte == 0 || byte.is_ascii_whitespace() || *byte == 0x0b)
 }
 

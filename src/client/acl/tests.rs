@@ -166,8 +166,8 @@ fn key_permissions_follow_the_access_that_a_command_needs() {
     ] {
         // The channel of `SPUBLISH` is not checked against the key patterns. The request is denied only
         // because this user has no channel permissions.
-        let permitted = if request.starts_with("spublish") { Err(Denied::Channel(1)) } else { Ok(()) };
-        assert_eq!(check(&subject, request), permitted, "{request}");
+        let expected = if request.starts_with("spublish") { Err(Denied::Channel(1)) } else { Ok(()) };
+        assert_eq!(check(&subject, request), expected, "{request}");
     }
     for (request, index) in [
         ("get write", 1),
@@ -189,7 +189,7 @@ fn key_permissions_follow_the_access_that_a_command_needs() {
 }
 
 #[test]
-fn channels_match_by_glob_and_patterns_match_literally() {
+fn channels_are_matched_by_glob_but_subscription_patterns_must_equal_a_rule() {
     let subject = user("+@all &foo &bar:*");
     for request in
         ["publish foo m", "subscribe foo bar:1", "psubscribe foo bar:*", "ssubscribe bar:1", "unsubscribe x"]
@@ -266,7 +266,7 @@ fn a_user_keeps_its_id_until_it_is_created_again() {
 }
 
 #[test]
-fn no_rule_can_contain_another() {
+fn a_rule_that_embeds_a_second_rule_after_whitespace_is_rejected() {
     for start in ["+select|1", "-get", "+@read", "~a", "%R~a", "&a"] {
         for separator in [" ", "\n"] {
             let rule = format!("{start}{separator}+@all");

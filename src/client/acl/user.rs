@@ -35,7 +35,7 @@ pub struct User {
     /// Whether the user is enabled, so that clients can authenticate as it.
     pub is_enabled: bool,
     /// Whether any password is accepted (`nopass`).
-    has_no_password: bool,
+    accepts_any_password: bool,
     /// `sanitize-payload` or `skip-sanitize-payload`. In Redis this controls how `RESTORE` validates values.
     /// Gyre only stores and reports it.
     sanitize_flag: &'static str,
@@ -68,7 +68,7 @@ impl User {
             id: UserId::NONE,
             name: name.to_vec(),
             is_enabled: false,
-            has_no_password: false,
+            accepts_any_password: false,
             sanitize_flag: "sanitize-payload",
             passwords: Vec::new(),
             root: Selector::deny_all(),
@@ -83,7 +83,7 @@ impl User {
             Arc::new(User {
                 id: UserId::DEFAULT,
                 is_enabled: true,
-                has_no_password: true,
+                accepts_any_password: true,
                 root,
                 ..User::new(DEFAULT_USER_NAME)
             })
@@ -107,8 +107,8 @@ impl User {
             [] => {}
             _ if is(rule, "on") => self.is_enabled = true,
             _ if is(rule, "off") => self.is_enabled = false,
-            _ if is(rule, "nopass") => (self.has_no_password, self.passwords) = (true, Vec::new()),
-            _ if is(rule, "resetpass") => (self.has_no_password, self.passwords) = (false, Vec::new()),
+            _ if is(rule, "nopass") => (self.accepts_any_password, self.passwords) = (true, Vec::new()),
+            _ if is(rule, "resetpass") => (self.accepts_any_password, self.passwords) = (false, Vec::new()),
             _ if is(rule, "skip-sanitize-payload") => self.sanitize_flag = "skip-sanitize-payload",
             _ if is(rule, "sanitize-payload") => self.sanitize_flag = "sanitize-payload",
             _ if is(rule, "clearselectors") => self.selectors.clear(),
@@ -132,7 +132,7 @@ impl User {
 
     /// Adds the password with the given `hash`, and clears `nopass`.
     fn add_password(&mut self, hash: String) {
-        self.has_no_password = false;
+        self.accepts_any_password = false;
         if !self.passwords.contains(&hash) {
             self.passwords.push(hash);
         }
@@ -155,17 +155,17 @@ impl User {
     pub fn accepts_password(&self, password: &[u8]) -> bool {
         let given = hash(password);
         let is_known = |existing: &String| bool::from(existing.as_bytes().ct_eq(given.as_bytes()));
-        self.is_enabled && (self.has_no_password || self.passwords.iter().any(is_known))
+        self.is_enabled && (self.accepts_any_password || self.passwords.iter().any(is_known))
     }
 
     /// Whether any password is accepted (`nopass`).
-    pub fn needs_no_password(&self) -> bool {
-        self.has_no_password
+    pub fn accepts_any_password(&self) -> bool {
+        self.accepts_any_password
     }
 
     /// Whether a client can log in as this user without credentials.
     pub fn allows_anonymous_login(&self) -> bool {
-        self.is_enabled && self.has_no_password
+        self.is_enabled && self.accepts_any_password
     }
 
     /// Whether the user has all permissions.
@@ -207,14 +207,14 @@ impl User {
 
     /// Whether a single selector permits both running `command` with `args` and reading all keys. Commands
     /// that read keys which their arguments do not name, such as `SORT` with `BY`, need this permission.
-    pub fn may_read_all(&self, command: &Command, args: Args<'_>) -> bool {
+    pub fn may_run_and_read_all_keys(&self, command: &Command, args: Args<'_>) -> bool {
         self.all_selectors()
-            .any(|selector| selector.reads_all_keys() && selector.check(command, args).is_ok())
+            .any(|selector| selector.may_read_all_keys() && selector.check(command, args).is_ok())
     }
 
     /// Whether a selector permits reading `key`.
     pub fn may_read_key(&self, key: &[u8]) -> bool {
-        self.all_selectors().any(|selector| selector.reads_key(key))
+        self.all_selectors().any(|selector| selector.may_read_key(key))
     }
 
     /// Whether the user may subscribe to `channel`, which is a pattern if `is_pattern` is set.
@@ -224,7 +224,7 @@ impl User {
 
     /// The user's flags, as `ACL GETUSER` shows them.
     pub fn flags(&self) -> impl Iterator<Item = &'static str> {
-        let no_password = self.has_no_password.then_some("nopass");
+        let no_password = self.accepts_any_password.then_some("nopass");
         [if self.is_enabled { "on" } else { "off" }]
             .into_iter()
             .chain(no_password)

@@ -28,7 +28,7 @@ pub fn is_users_key(db: u8, key: &[u8]) -> bool {
 }
 
 /// The name and the encoded form of each user in `record`, which is a record of the key [`USERS_KEY`].
-pub fn entries(record: &Record) -> impl Iterator<Item = (&[u8], &[u8])> {
+pub fn encoded_users(record: &Record) -> impl Iterator<Item = (&[u8], &[u8])> {
     let elements = record.elements().into_iter().flat_map(|all| all.iter(ElementKind::Hash, 0));
     elements.map(|element| (element.name(), element.value()))
 }
@@ -52,7 +52,7 @@ impl Users {
     /// Replaces the copy by `record`. `default` exists even if the record does not mention it.
     pub fn install(&self, record: Record) {
         let decoded =
-            entries(&record).map(|(name, rules)| (name.to_vec(), Arc::new(User::decode(name, rules))));
+            encoded_users(&record).map(|(name, rules)| (name.to_vec(), Arc::new(User::decode(name, rules))));
         let mut by_name: BTreeMap<_, _> = decoded.collect();
         by_name.entry(DEFAULT_USER_NAME.to_vec()).or_insert_with(User::default_user);
         let by_id = by_name.values().map(|user| (user.id, Arc::clone(user))).collect();
@@ -66,7 +66,7 @@ impl Users {
     }
 
     /// Whether this node has a copy of the users.
-    pub fn are_known(&self) -> bool {
+    pub fn are_loaded(&self) -> bool {
         self.snapshot.load().is_some()
     }
 
@@ -98,7 +98,7 @@ impl Users {
     }
 
     /// The user `name`. Unlike in [`Users::get`], `requirepass` appears as a password of `default`.
-    pub fn find(&self, name: &[u8], config: &Config) -> Option<Arc<User>> {
+    pub fn get_with_requirepass(&self, name: &[u8], config: &Config) -> Option<Arc<User>> {
         self.get(name).map(|user| with_requirepass(&user, config))
     }
 
@@ -109,7 +109,7 @@ impl Users {
     }
 
     /// The user `name`, if it is enabled and accepts `password`.
-    pub fn log_in(&self, name: &[u8], password: &[u8], config: &Config) -> Option<Arc<User>> {
+    pub fn authenticate(&self, name: &[u8], password: &[u8], config: &Config) -> Option<Arc<User>> {
         let user = self.get(name)?;
         with_requirepass(&user, config).accepts_password(password).then_some(user)
     }
@@ -132,7 +132,10 @@ mod tests {
     fn no_user_exists_until_a_record_is_installed() {
         let (users, config) = (Users::default(), Config::default());
         let default = User::default_user();
-        assert_eq!((users.anonymous(&config), users.log_in(DEFAULT_USER_NAME, b"", &config)), (None, None));
+        assert_eq!(
+            (users.anonymous(&config), users.authenticate(DEFAULT_USER_NAME, b"", &config)),
+            (None, None)
+        );
         assert!(users.restrictions(default.id).is_some_and(|user| !user.is_unrestricted()));
         users.install(Record::ABSENT);
         assert_eq!(users.restrictions(default.id), None);

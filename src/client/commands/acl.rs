@@ -8,8 +8,8 @@ use gyre_protocol::{Args, Reply, Resp, integer};
 
 use crate::client::acl::log::AclLogEntry;
 use crate::client::acl::refresh::refresh;
-use crate::client::acl::selector::{Selector, has_spaces};
-use crate::client::acl::users::{USERS_DB, USERS_KEY, entries};
+use crate::client::acl::selector::{Selector, has_whitespace_or_nul};
+use crate::client::acl::users::{USERS_DB, USERS_KEY, encoded_users};
 use crate::client::acl::{DEFAULT_USER_NAME, Denied, User};
 use crate::client::commands::args::{is, number, printable, text_error, too_many_options};
 use crate::client::commands::{
@@ -35,7 +35,7 @@ pub fn changes_users(args: &Arguments) -> bool {
 /// The context for a transaction that changes the users. It uses strict quorums and at least the level
 /// QUORUM, whatever the connection has chosen. Nodes load the users from a majority of the replicas of the
 /// key that stores them, so they could miss a change that was written to fewer replicas.
-pub fn with_majority(cx: &CommandContext) -> CommandContext {
+pub fn with_strict_quorum(cx: &CommandContext) -> CommandContext {
     let Levels { read, write, .. } = cx.levels();
     let (read, write) = (read.max(Consistency::Quorum), write.max(Consistency::Quorum));
     cx.with_levels(Levels { read, write, quorum_mode: QuorumMode::Strict })
@@ -44,7 +44,7 @@ pub fn with_majority(cx: &CommandContext) -> CommandContext {
 /// `ACL SETUSER name [rule …]`. Replies once all live nodes have applied the change.
 pub async fn setuser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let name = args.get(2);
-    if has_spaces(name) {
+    if has_whitespace_or_nul(name) {
         return Err(CommandError::text("ERR Usernames can't contain spaces or null characters"));
     }
     if cx.transaction().is_none() {
@@ -54,7 +54,7 @@ pub async fn setuser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     // have lost rows that the copy still has.
     let read = cx.read(USERS_DB, USERS_KEY).await?;
     let merged = cx.shared().users.record().unwrap_or_default().merge(&read);
-    let stored = entries(&merged).find(|(stored, _)| *stored == name);
+    let stored = encoded_users(&merged).find(|(stored, _)| *stored == name);
     let mut user = stored.map_or_else(|| User::create(name), |(_, rules)| User::decode(name, rules));
     user.apply_all(args.from(3)).map_err(text_error)?;
     collections::write_in_db(cx, USERS_DB, USERS_KEY, b"hset", &[name, &user.encode()]).await?;
@@ -75,7 +75,7 @@ pub async fn deluser(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// Submits the command `args` as a transaction, in which its handler is called again.
 async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
-    let cx = &with_majority(cx);
+    let cx = &with_strict_quorum(cx);
     Rc::new(TransactionRequest::for_command(cx, Resp::Two, args.clone())).submit(cx).await
 }
 
@@ -89,7 +89,9 @@ pub async fn load(cx: &CommandContext) -> CommandResult {
 
 /// `ACL GETUSER name`.
 pub fn getuser(cx: &ImmediateContext<'_>, args: Args<'_>) -> Reply {
-    let Some(user) = cx.shared.users.find(args.arg(2), &cx.node.config.load()) else { return Reply::Null };
+    let Some(user) = cx.shared.users.get_with_requirepass(args.arg(2), &cx.node.config.load()) else {
+        return Reply::Null;
+    };
     let (root, selectors) = user.selectors();
     let mut fields = vec![
         ("flags", Reply::Set(user.flags().map(Reply::text).collect())),
@@ -132,9 +134,9 @@ pub fn cat(args: Args<'_>) -> CommandResult {
     let names: Vec<&str> = match args.len() {
         2 => table::category_names().to_vec(),
         3 => {
-            let members = table::in_category(args.arg(2));
+            let commands = table::in_category(args.arg(2));
             let unknown = || text_error(format!("ERR Unknown category '{}'", printable(args.arg(2))));
-            members.ok_or_else(unknown)?.map(|command| command.name).collect()
+            commands.ok_or_else(unknown)?.map(|command| command.name).collect()
         }
         _ => return Err(too_many_options(args.arg(0), args.arg(1))),
     };

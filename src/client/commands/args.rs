@@ -17,10 +17,10 @@ pub fn is(argument: &[u8], keyword: &str) -> bool {
 
 /// Parses one of two keywords, such as `ON` or `OFF`. Returns `true` for `true_keyword` and `false` for
 /// `false_keyword`.
-pub fn parse_switch(argument: &[u8], yes: &str, no: &str) -> Result<bool, CommandError> {
+pub fn parse_switch(argument: &[u8], true_keyword: &str, false_keyword: &str) -> Result<bool, CommandError> {
     match () {
-        () if is(argument, yes) => Ok(true),
-        () if is(argument, no) => Ok(false),
+        () if is(argument, true_keyword) => Ok(true),
+        () if is(argument, false_keyword) => Ok(false),
         () => Err(CommandError::SYNTAX),
     }
 }

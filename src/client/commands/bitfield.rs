@@ -27,7 +27,7 @@ pub async fn bitfield(cx: &CommandContext, args: &Arguments) -> CommandResult {
         return read(cx, args.get(1), &steps).await;
     }
     let footprint = Footprint::default();
-    footprint.add_values(cx, touched_bytes(&steps))?;
+    footprint.add_values(cx, memory_to_rewrite_chunks(&steps))?;
     let mut bytes = Vec::new();
     steps.iter().for_each(|step| step.encode(&mut bytes));
     rmw(cx, args.get(1), Rmw::BitField { steps: &bytes }).await
@@ -35,7 +35,7 @@ pub async fn bitfield(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// The number of bytes that executing `steps` counts against the memory budget. A string is edited in chunks
 /// of [`CHUNK_BYTES`], and every chunk that a step touches is rewritten in full.
-fn touched_bytes(steps: &[BitStep]) -> usize {
+fn memory_to_rewrite_chunks(steps: &[BitStep]) -> usize {
     /// A rewritten chunk is in memory three times: in the buffer in which it is edited, in the new row, and
     /// in the key's record.
     const COPIES: usize = 3;
@@ -65,39 +65,41 @@ async fn read(cx: &CommandContext, key: &[u8], steps: &[BitStep]) -> CommandResu
 /// Parses the subcommands. Their offsets must lie within a string of `bytes_max` bytes.
 fn parse(args: &Arguments, bytes_max: u64) -> Result<Vec<BitStep>, CommandError> {
     let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
-    let mut tokens = args.from(2);
-    while let Some(token) = tokens.next() {
-        let (action, operands) = match tokens.len() {
-            2.. if is(token, "get") => (BitAction::Get, 2),
-            3.. if is(token, "set") => (BitAction::Set, 3),
-            3.. if is(token, "incrby") => (BitAction::Add, 3),
-            1.. if is(token, "overflow") => {
-                overflow = parse_overflow(tokens.next().unwrap_or_default())?;
+    let mut remaining_args = args.from(2);
+    while let Some(keyword) = remaining_args.next() {
+        let (action, argument_count) = match remaining_args.len() {
+            2.. if is(keyword, "get") => (BitAction::Get, 2),
+            3.. if is(keyword, "set") => (BitAction::Set, 3),
+            3.. if is(keyword, "incrby") => (BitAction::Add, 3),
+            1.. if is(keyword, "overflow") => {
+                overflow = parse_overflow(remaining_args.next().unwrap_or_default())?;
                 continue;
             }
             _ => return Err(CommandError::SYNTAX),
         };
-        let field = parse_field(&mut tokens, bytes_max)?;
-        let operand = if operands == 3 { integer(tokens.next().unwrap_or_default())? } else { 0 };
+        let field = parse_field(&mut remaining_args, bytes_max)?;
+        let operand =
+            if argument_count == 3 { integer(remaining_args.next().unwrap_or_default())? } else { 0 };
         steps.push(BitStep { field, action, overflow, operand });
     }
     Ok(steps)
 }
 
-fn parse_overflow(token: &[u8]) -> Result<Overflow, CommandError> {
+fn parse_overflow(keyword: &[u8]) -> Result<Overflow, CommandError> {
     [("wrap", Overflow::Wrap), ("sat", Overflow::Saturate), ("fail", Overflow::Fail)]
         .into_iter()
-        .find_map(|(name, overflow)| is(token, name).then_some(overflow))
+        .find_map(|(name, overflow)| is(keyword, name).then_some(overflow))
         .ok_or(BAD_OVERFLOW)
 }
 
 /// Parses a type and an offset: `i8 100` for bit offset 100, or `i8 #12` for the field of that width at
 /// index 12.
 fn parse_field<'a>(
-    tokens: &mut impl Iterator<Item = &'a [u8]>,
+    remaining_args: &mut impl Iterator<Item = &'a [u8]>,
     bytes_max: u64,
 ) -> Result<BitField, CommandError> {
-    let (kind, offset_arg) = (tokens.next().unwrap_or_default(), tokens.next().unwrap_or_default());
+    let (kind, offset_arg) =
+        (remaining_args.next().unwrap_or_default(), remaining_args.next().unwrap_or_default());
     let (is_signed, width) = match kind {
         [b'i', width @ ..] => (true, width),
         [b'u', width @ ..] => (false, width),

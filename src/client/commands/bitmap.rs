@@ -71,7 +71,7 @@ pub fn bit_at(bytes: &[u8], offset: u64) -> bool {
 /// How many bits of `range` are set.
 pub fn count(bytes: &[u8], range: BitRange) -> u64 {
     let (head, body, tail) = split_range(bytes, range);
-    let in_partial_bytes = head.map_or(0, masked_ones) + tail.map_or(0, masked_ones);
+    let in_partial_bytes = head.map_or(0, count_masked_ones) + tail.map_or(0, count_masked_ones);
     let (words, rest) = body.as_chunks::<8>();
     let in_words: u64 = words.iter().map(|word| u64::from(u64::from_le_bytes(*word).count_ones())).sum();
     let in_rest: u64 = rest.iter().map(|byte| u64::from(byte.count_ones())).sum();
@@ -116,7 +116,7 @@ fn split_range(bytes: &[u8], range: BitRange) -> (PartialByte, &[u8], PartialByt
     (head, bytes.get(whole_from..last).unwrap_or_default(), tail)
 }
 
-fn masked_ones((byte, mask): (u8, u8)) -> u64 {
+fn count_masked_ones((byte, mask): (u8, u8)) -> u64 {
     u64::from((byte & mask).count_ones())
 }
 

@@ -15,12 +15,12 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 use crate::client::footprint::Footprint;
 
 const BAD_BIT_ARGUMENT: CommandError = CommandError::text("ERR The bit argument must be 1 or 0.");
-const NOT_NEEDS_ONE_SOURCE: CommandError =
+const BITOP_NOT_SOURCE_COUNT: CommandError =
     CommandError::text("ERR BITOP NOT must be called with a single source key.");
 
 /// A `BITOP` whose result has at least this many bytes yields to the event loop after each source key, so
 /// that it does not hold up other clients.
-const YIELD_BYTES: usize = 1 << 20;
+const YIELD_THRESHOLD_BYTES: usize = 1 << 20;
 
 /// `SETBIT key offset value`.
 pub async fn setbit(cx: &CommandContext, args: &Arguments) -> CommandResult {
@@ -94,7 +94,7 @@ pub async fn bitpos(cx: &CommandContext, args: &Arguments) -> CommandResult {
 pub async fn bitop(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let operation = BitOperation::from_name(args.get(1)).ok_or(CommandError::SYNTAX)?;
     if operation == BitOperation::Not && args.len() != 4 {
-        return Err(NOT_NEEDS_ONE_SOURCE);
+        return Err(BITOP_NOT_SOURCE_COUNT);
     }
     let footprint = Footprint::default();
     let sources = Records::read(cx, args.from(3), &footprint).await?;
@@ -128,7 +128,7 @@ async fn combine(
     let mut result = BitopAccumulator::new(operation, length);
     for (source, times) in sources.into_counted() {
         result.add(&string_of(&source, cx.now())?.unwrap_or_default(), times);
-        if length >= YIELD_BYTES {
+        if length >= YIELD_THRESHOLD_BYTES {
             drop(source);
             tokio::task::yield_now().await;
         }

@@ -139,11 +139,11 @@ pub async fn wait(
         attempt().await
     };
     loop {
-        let mut wanted = Vec::new();
+        let mut conditions = Vec::new();
         if kind == ElementKind::Stream {
             for key in keys {
                 let record = cx.read(cx.db(), key).await?;
-                wanted.push(WaitCondition { kind, last_seen_entry: Some(newest_entry(&record)) });
+                conditions.push(WaitCondition { kind, last_seen_entry: Some(newest_entry(&record)) });
             }
             // Retry now that the newest entries are recorded, so that an entry added since the last attempt
             // is not missed.
@@ -151,10 +151,11 @@ pub async fn wait(
                 return Ok(Some(reply));
             }
         }
-        wanted.resize(keys.len(), WaitCondition { kind, last_seen_entry: None });
-        let waits = keys.iter().zip(wanted);
-        let waits =
-            waits.map(|(key, wanted)| rpc::wait_for(cx, cx.db(), key, wanted, waiting_since).boxed_local());
+        conditions.resize(keys.len(), WaitCondition { kind, last_seen_entry: None });
+        let waits = keys.iter().zip(conditions);
+        let waits = waits.map(|(key, conditions)| {
+            rpc::wait_for(cx, cx.db(), key, conditions, waiting_since).boxed_local()
+        });
         let wait = async {
             match deadline {
                 Some(deadline) => tokio::time::timeout_at(deadline, select_all(waits)).await.ok(),
@@ -200,7 +201,7 @@ pub async fn wait(
 /// Whether one of `keys` is a collection of `kind`.
 async fn any_key_has_kind(cx: &CommandContext, keys: &[&[u8]], kind: ElementKind) -> bool {
     for key in keys {
-        let record = cx.read_versions(cx.db(), key).await;
+        let record = cx.read_metadata(cx.db(), key).await;
         if record.is_ok_and(|record| record.kind(cx.now()) == Some(kind)) {
             return true;
         }

@@ -11,7 +11,7 @@ const PAGE_KEYS: usize = 1_000;
 /// Keys are stored and scanned in the order of their *prefix*, the first 32 bits of their ring position. A
 /// prefix consists of the 14 bits of the slot, followed by this many bits that order the keys within the
 /// slot.
-const SLOT_PREFIX_BITS: u32 = 18;
+const BITS_AFTER_SLOT: u32 = 18;
 
 /// `CLUSTER COUNTKEYSINSLOT slot`.
 pub async fn count_keys_in_slot(cx: &CommandContext, args: &Arguments) -> CommandResult {
@@ -60,7 +60,7 @@ fn slot(number: i64) -> Option<Slot> {
 
 /// The half-open range of the ring position prefixes of `slot`.
 fn prefix_range(slot: Slot) -> (u64, u64) {
-    (u64::from(slot) << SLOT_PREFIX_BITS, (u64::from(slot) + 1) << SLOT_PREFIX_BITS)
+    (u64::from(slot) << BITS_AFTER_SLOT, (u64::from(slot) + 1) << BITS_AFTER_SLOT)
 }
 
 #[cfg(test)]
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slots_prefixes_hold_its_keys_and_no_others() {
+    fn the_prefix_range_of_a_slot_contains_only_its_keys() {
         for key in [&b"a"[..], b"{tag}b", b"", b"some key"] {
             let key_ref = KeyRef::new(0, key);
             let inside = |slot: Slot| {

@@ -27,7 +27,7 @@ use crate::client::table;
 const REPEATED_MEMBERS_MAX: usize = 4 << 20;
 /// The overhead that [`replace`] counts against the memory budget for each element that it writes, in
 /// addition to the bytes of the element's name and value.
-const STORED_ELEMENT_BYTES: usize = 128;
+const ELEMENT_OVERHEAD_BYTES: usize = 128;
 
 /// Commands that pick random elements.
 const RANDOM_COMMANDS: [&str; 3] = ["srandmember", "hrandfield", "zrandmember"];
@@ -226,7 +226,7 @@ pub async fn replace(
     let footprint = Footprint::default();
     footprint
         .add_value(cx, collection.elements.iter().map(|(name, value)| name.len() + value.len()).sum())?;
-    footprint.add_values(cx, collection.elements.len() * STORED_ELEMENT_BYTES)?;
+    footprint.add_values(cx, collection.elements.len() * ELEMENT_OVERHEAD_BYTES)?;
     let args = replace_args(only_if_absent, expiry, collection);
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let replaced = write_in_db(cx, to.0, to.1, b"gyre.replace", &args).await;
@@ -287,9 +287,10 @@ async fn move_element(
     (from, from_end): (&[u8], End),
     (to, to_end): (&[u8], End),
 ) -> CommandResult {
-    let (first, pop): (&[u8], &[u8]) = if from_end == End::Left { (b"0", b"lpop") } else { (b"-1", b"rpop") };
+    let (pop_index, pop): (&[u8], &[u8]) =
+        if from_end == End::Left { (b"0", b"lpop") } else { (b"-1", b"rpop") };
     let source = &mut read_collection(cx, from).await?;
-    let CollectionReply::Bytes(element) = run_on_collection(source, b"lindex", &[first])? else {
+    let CollectionReply::Bytes(element) = run_on_collection(source, b"lindex", &[pop_index])? else {
         return Ok(Reply::Null);
     };
     // Push before popping. Otherwise, rotating a list of one element would briefly delete the key, and lose

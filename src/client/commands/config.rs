@@ -42,7 +42,7 @@ pub fn set(config: &ArcSwap<Config>, tls: &TlsState, args: Args<'_>) -> CommandR
     // The loop repeats only if another worker has changed a setting concurrently.
     loop {
         let current = config.load_full();
-        let changed = current.with(&pairs).map_err(|error| text_error(error.reply_text()))?;
+        let changed = current.with_parameters(&pairs).map_err(|error| text_error(error.reply_text()))?;
         if !is_utf8 {
             return Err(CommandError::text("ERR CONFIG SET takes values in UTF-8 only"));
         }

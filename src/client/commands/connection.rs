@@ -86,7 +86,7 @@ pub fn auth(
     args: Args<'_>,
 ) -> CommandResult {
     let default_needs_no_password =
-        users.find(DEFAULT_USER_NAME, config).is_some_and(|user| user.needs_no_password());
+        users.get_with_requirepass(DEFAULT_USER_NAME, config).is_some_and(|user| user.accepts_any_password());
     match args.len() {
         2 if default_needs_no_password => return Err(NO_PASSWORD_CONFIGURED),
         2 | 3 => {}
@@ -123,7 +123,7 @@ fn authenticate(
     (users, config): (&Users, &Config),
     credentials: Option<(&[u8], &[u8])>,
 ) -> Result<(), CommandError> {
-    let user = credentials.and_then(|(name, password)| users.log_in(name, password, config));
+    let user = credentials.and_then(|(name, password)| users.authenticate(name, password, config));
     settings.log_in(user.ok_or(WRONG_PASSWORD)?);
     Ok(())
 }
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn auth_accepts_the_default_user_with_the_password_only() {
+    fn auth_accepts_only_the_default_user_with_the_correct_password() {
         let (mut settings, config) = password_protected();
         for line in ["AUTH wrong", "AUTH other secret", "AUTH default wrong", "AUTH secre"] {
             assert!(error(run(auth, &mut settings, &config, line)).starts_with("WRONGPASS"), "{line}");

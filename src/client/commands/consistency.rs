@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn without_arguments_it_reports_the_levels() {
+    fn consistency_without_arguments_reports_the_levels() {
         let reply = run(&mut settings(), "CONSISTENCY").unwrap();
         assert_eq!(
             reply,

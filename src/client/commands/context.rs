@@ -278,7 +278,7 @@ impl CommandContext {
 
     /// As [`CommandContext::read`], but the result may omit values and elements. Use it only to check the
     /// key's existence, type and expiry.
-    pub async fn read_versions(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
+    pub async fn read_metadata(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
         self.read_elements(db, key, ReadMode::Versions, || Some(Vec::new())).await
     }
 
@@ -455,7 +455,8 @@ impl CommandContext {
             // Invalidations are sent only after the commit.
             Some(transaction) => transaction.record_changed_key(key),
             None => {
-                self.invalidate(|tracking_table| tracking_table.on_writes([(key, version)].into_iter())).await;
+                self.invalidate(|tracking_table| tracking_table.on_writes([(key, version)].into_iter()))
+                    .await;
             }
         }
     }

@@ -25,7 +25,7 @@ const BAD_DATA: CommandError = CommandError::text("ERR Bad data format");
 const STRING_TYPE: u8 = 0;
 /// The memory of a decoded collection is limited to this many times the size of its payload, plus
 /// [`EXPANDED_BYTES_BASE`].
-const EXPANSION_MAX: usize = 32;
+const EXPANSION_FACTOR_MAX: usize = 32;
 const EXPANDED_BYTES_BASE: usize = 32 << 20;
 
 /// `DUMP key`.
@@ -144,7 +144,7 @@ fn decoded_bytes_max(cx: &CommandContext, payload: &[u8]) -> u64 {
     if payload.first() == Some(&STRING_TYPE) {
         return cx.string_bytes_max();
     }
-    let expanded = payload.len().saturating_mul(EXPANSION_MAX).saturating_add(EXPANDED_BYTES_BASE);
+    let expanded = payload.len().saturating_mul(EXPANSION_FACTOR_MAX).saturating_add(EXPANDED_BYTES_BASE);
     cx.string_bytes_max().min(expanded.min(cx.shared().request_memory.bytes_max() / 2) as u64)
 }
 

@@ -34,7 +34,7 @@ pub async fn expire(
 
 /// `TTL key`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`: -2 if the key does not exist, -1 if it does not expire.
 pub async fn ttl(cx: &CommandContext, args: &Arguments, format: ExpiryFormat) -> CommandResult {
-    let record = cx.read_versions(cx.db(), args.get(1)).await?;
+    let record = cx.read_metadata(cx.db(), args.get(1)).await?;
     Ok(Reply::Integer(expiry_number(&record, cx.now(), format)))
 }
 

@@ -52,7 +52,7 @@ pub async fn load(cx: &CommandContext, args: &Arguments) -> CommandResult {
 /// Validates and stores the library with the source `code`, and returns its name.
 async fn store_library(cx: &CommandContext, code: &[u8], is_replacing: bool) -> Result<String, CommandError> {
     let library =
-        shebang::library(code).map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
+        shebang::parse_library(code).map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
     let existing = scripts::libraries(cx).await?;
     if !is_replacing && existing.all.iter().any(|other| other.name == library.name) {
         return Err(text_error(format!("ERR Library '{}' already exists", library.name)));

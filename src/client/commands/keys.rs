@@ -28,7 +28,7 @@ pub async fn count_existing(cx: &CommandContext, args: &Arguments) -> CommandRes
 
 /// `TYPE key`.
 pub async fn type_of(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    let record = cx.read_versions(cx.db(), args.get(1)).await?;
+    let record = cx.read_metadata(cx.db(), args.get(1)).await?;
     Ok(Reply::simple(if record.is_live(cx.now()) { type_name(record.kind(cx.now())) } else { "none" }))
 }
 
@@ -104,8 +104,8 @@ async fn write_copy(
             false
         }
         Some(ValueView::Elements(kind)) => {
-            let is_new = condition == SetCondition::Nx;
-            collections::replace(cx, to, is_new, expiry, collections::contents(record, kind)).await?
+            let only_if_absent = condition == SetCondition::Nx;
+            collections::replace(cx, to, only_if_absent, expiry, collections::contents(record, kind)).await?
         }
         Some(view) => {
             let value = view.text().unwrap_or_default();

@@ -83,12 +83,15 @@ fn render(common: CommonSubsequence, lcs_options: LcsOptions) -> Reply {
     }
     let pair = |(from, to): (usize, usize)| Reply::Array(vec![Reply::count(from), Reply::count(to)]);
     let matches = common.matches.iter().filter(|run| run.length() >= lcs_options.match_bytes_min);
-    let rows = matches.map(|run| {
-        let mut row = vec![pair(run.first), pair(run.second)];
-        row.extend(lcs_options.match_lengths.then(|| Reply::count(run.length())));
-        Reply::Array(row)
+    let match_replies = matches.map(|run| {
+        let mut match_reply = vec![pair(run.first), pair(run.second)];
+        match_reply.extend(lcs_options.match_lengths.then(|| Reply::count(run.length())));
+        Reply::Array(match_reply)
     });
-    Reply::map([("matches", Reply::Array(rows.collect())), ("len", Reply::count(common.bytes.len()))])
+    Reply::map([
+        ("matches", Reply::Array(match_replies.collect())),
+        ("len", Reply::count(common.bytes.len())),
+    ])
 }
 
 #[cfg(test)]
@@ -110,14 +113,14 @@ mod tests {
     }
 
     #[test]
-    fn runs_are_rendered_from_the_last_with_their_lengths() {
+    fn the_options_select_the_form_of_the_reply() {
         let common = longest_common(b"ohmytext", b"mynewtext");
         let reply = |line| render(common.clone(), lcs_options(line).unwrap());
         assert_eq!(reply("LCS a b"), Reply::bulk(&b"mytext"[..]));
         assert_eq!(reply("LCS a b len"), Reply::Integer(6));
         let numbers = |a, b| Reply::Array(vec![Reply::Integer(a), Reply::Integer(b)]);
-        let row = Reply::Array(vec![numbers(4, 7), numbers(5, 8), Reply::Integer(4)]);
-        let expected = Reply::map([("matches", Reply::Array(vec![row])), ("len", Reply::Integer(6))]);
+        let match_reply = Reply::Array(vec![numbers(4, 7), numbers(5, 8), Reply::Integer(4)]);
+        let expected = Reply::map([("matches", Reply::Array(vec![match_reply])), ("len", Reply::Integer(6))]);
         assert_eq!(reply("LCS a b idx minmatchlen 4 withmatchlen"), expected);
     }
 }

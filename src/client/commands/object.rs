@@ -9,14 +9,14 @@ use crate::client::commands::args::is;
 use crate::client::commands::options::integer;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 
-const NO_FREQUENCIES: CommandError = CommandError::text(
+const FREQUENCY_NOT_TRACKED: CommandError = CommandError::text(
     "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching \
      between policies at runtime LRU and LFU data will take some time to adjust.",
 );
 
 /// The memory that a key takes in the row cache in addition to its record and its name: the cache's entry,
 /// and the overhead of two heap allocations.
-const ENTRY_BYTES: usize = 64;
+const CACHE_ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// The largest list that Redis stores as a single listpack, in bytes.
 const LISTPACK_BYTES_MAX: usize = 8 << 10;
@@ -31,7 +31,7 @@ pub enum ObjectSubcommand {
     /// `IDLETIME`: seconds since the last write. Unlike in Redis, a read does not reset it.
     IdleTime,
     /// `REFCOUNT`: always 1.
-    References,
+    RefCount,
 }
 
 /// `OBJECT ENCODING|FREQ|IDLETIME|REFCOUNT key`: null for a key that does not exist.
@@ -44,9 +44,9 @@ pub async fn object(cx: &CommandContext, args: &Arguments, subcommand: ObjectSub
             Some(value) => encoding(&value, record.encoding(now)),
             None => record.elements().map_or("", collection_encoding),
         }),
-        ObjectSubcommand::Frequency => return Err(NO_FREQUENCIES),
+        ObjectSubcommand::Frequency => return Err(FREQUENCY_NOT_TRACKED),
         ObjectSubcommand::IdleTime => Reply::Integer(idle_seconds(&record, now)),
-        ObjectSubcommand::References => Reply::Integer(1),
+        ObjectSubcommand::RefCount => Reply::Integer(1),
     })
 }
 
@@ -63,7 +63,7 @@ pub async fn memory_usage(cx: &CommandContext, args: &Arguments) -> CommandResul
     if !record.is_live(cx.now()) {
         return Ok(Reply::Null);
     }
-    Ok(Reply::count(record.bytes() + args.get(2).len() + ENTRY_BYTES))
+    Ok(Reply::count(record.bytes() + args.get(2).len() + CACHE_ENTRY_OVERHEAD_BYTES))
 }
 
 fn encoding(value: &[u8], stored_encoding: Option<StringEncoding>) -> &'static str {

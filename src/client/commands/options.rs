@@ -16,7 +16,7 @@ const BAD_OFFSET: CommandError = CommandError::text("ERR offset is out of range"
 pub const BAD_BIT_OFFSET: CommandError =
     CommandError::text("ERR bit offset is not an integer or out of range");
 const BAD_BIT: CommandError = CommandError::text("ERR bit is not an integer or out of range");
-const BAD_NUMBER: CommandError =
+const OUT_OF_I32_RANGE: CommandError =
     CommandError::text("ERR value is out of range, value must between -2147483648 and 2147483647");
 const BAD_DATABASE: CommandError = CommandError::text("ERR DB index is out of range");
 const BAD_CURSOR: CommandError = CommandError::text("ERR invalid cursor");
@@ -238,7 +238,7 @@ pub fn parse_bit(argument: &[u8]) -> Result<bool, CommandError> {
 
 /// Parses the database number of `SELECT`, `COPY` and `MOVE`. It must be less than `databases`.
 pub fn parse_database(argument: &[u8], databases: usize) -> Result<u8, CommandError> {
-    let index = i32::try_from(integer(argument)?).map_err(|_| BAD_NUMBER)?;
+    let index = i32::try_from(integer(argument)?).map_err(|_| OUT_OF_I32_RANGE)?;
     let exists = usize::try_from(index).is_ok_and(|index| index < databases);
     u8::try_from(index).ok().filter(|_| exists).ok_or(BAD_DATABASE)
 }

@@ -53,7 +53,7 @@ async fn update_subscriptions(
         (SubscriptionKind::Shard, false) => "sunsubscribe",
     };
     let Some(connection) = cx.connection() else { return Ok(Reply::Null) };
-    let (shared, mut notified) = (cx.shared(), BTreeSet::new());
+    let (shared, mut nodes_to_confirm) = (cx.shared(), BTreeSet::new());
     let connections = Rc::clone(&connection.session.borrow().connections);
     let replies = cx.worker().step(|tick| {
         connections.sync_with_ring(tick);
@@ -64,7 +64,7 @@ async fn update_subscriptions(
             if changed == Ok(true) {
                 let count = session.settings.subscriptions.get_mut(kind);
                 *count = if is_subscribe { *count + 1 } else { *count - 1 };
-                notified.extend(channels::announce_subscription_change(
+                nodes_to_confirm.extend(channels::announce_subscription_change(
                     tick,
                     shared,
                     kind,
@@ -83,7 +83,7 @@ async fn update_subscriptions(
         session.entry.publish_settings(&session.settings);
         replies
     });
-    connections.confirm_subscriptions(cx.worker(), notified).await;
+    connections.confirm_subscriptions(cx.worker(), nodes_to_confirm).await;
     Ok(Reply::Multiple(replies))
 }
 

@@ -28,7 +28,7 @@ const REMAINDER_BYTES_MAX: usize = 1 << 20;
 /// 21 bits identify the cached remainder. That makes 53 bits in total, so languages whose numbers are doubles
 /// can represent a cursor exactly.
 const POSITION_BITS: u32 = 32;
-const REMAINDER_IDS: u64 = 1 << 21;
+const REMAINDER_ID_COUNT: u64 = 1 << 21;
 
 /// The parameters of a scan. A cached remainder serves only scans with the same parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl ReadAheadCache {
         if bytes > REMAINDER_BYTES_MAX {
             return (taken, position);
         }
-        let cursor = rand::random_range(1..REMAINDER_IDS) << POSITION_BITS | position;
+        let cursor = rand::random_range(1..REMAINDER_ID_COUNT) << POSITION_BITS | position;
         let mut all = self.0.lock();
         all.truncate(REMAINDERS_MAX - 1);
         all.push_front(Remainder { cursor, scan, keys, next });

@@ -45,7 +45,7 @@ fn state_fields(state: &ReplicaState, now: UnixMillis) -> [(&'static str, Reply)
             [Reply::text("absent"), NULL, NULL, NULL, NULL, NULL, NULL]
         }
         ReplicaState::Record(record) => [
-            Reply::text(liveness(record, now)),
+            Reply::text(state_name(record, now)),
             // The same format as in the log: milliseconds, logical counter, and the ID of the coordinator
             // that assigned the version.
             Reply::text(format!("{:?}", record.newest_version())),
@@ -62,7 +62,7 @@ fn state_fields(state: &ReplicaState, now: UnixMillis) -> [(&'static str, Reply)
 
 const NULL: Reply = Reply::Null;
 
-fn liveness(record: &Record, now: UnixMillis) -> &'static str {
+fn state_name(record: &Record, now: UnixMillis) -> &'static str {
     match () {
         () if record.is_live(now) => "live",
         () if record.has_expired(now) => "expired",

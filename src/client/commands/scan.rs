@@ -25,9 +25,9 @@ const SLOT_WIDTH: u64 = 1 << 18;
 /// The maximum number of keys that one SCAN call examines, regardless of COUNT.
 const SCAN_KEYS_MAX: usize = 10_000;
 /// The number of keys that KEYS requests per page.
-const KEYS_PAGE: usize = 10_000;
+const KEYS_COMMAND_PAGE_SIZE: usize = 10_000;
 /// The number of adjacent keys from which RANDOMKEY picks one.
-const RANDOM_PAGE: usize = 32;
+const RANDOMKEY_PAGE_SIZE: usize = 32;
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
 pub async fn scan(cx: &CommandContext, args: &Arguments) -> CommandResult {
@@ -70,7 +70,7 @@ pub async fn keys(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (mut found, footprint) = (Vec::new(), Footprint::default());
     let mut from = Some(start);
     while let Some(start) = from {
-        let page = cx.scan(cx.db(), start, end, KEYS_PAGE).await?;
+        let page = cx.scan(cx.db(), start, end, KEYS_COMMAND_PAGE_SIZE).await?;
         from = next_position(&page, start, end);
         let names = page.keys.into_iter().map(|key| key.name);
         let matching: Vec<Reply> =
@@ -96,7 +96,7 @@ pub async fn randomkey(cx: &CommandContext) -> CommandResult {
 async fn random_key_in(cx: &CommandContext, start: u64, end: u64) -> Result<Option<Vec<u8>>, CommandError> {
     let mut from = (start < end).then_some(start);
     while let Some(start) = from {
-        let mut page = cx.scan(cx.db(), start, end, RANDOM_PAGE).await?;
+        let mut page = cx.scan(cx.db(), start, end, RANDOMKEY_PAGE_SIZE).await?;
         if !page.keys.is_empty() {
             return Ok(Some(page.keys.swap_remove(rand::random_range(0..page.keys.len())).name));
         }

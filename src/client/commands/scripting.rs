@@ -25,8 +25,8 @@ pub async fn eval(cx: &CommandContext, args: &Arguments) -> CommandResult {
         true => sources::find(cx, args.get(1)).await?.ok_or(NO_SCRIPT)?,
         false => sources::cache_evaluated(cx, args.get(1)).await?,
     };
-    let header =
-        shebang::script(source.text()).map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
+    let header = shebang::parse_script(source.text())
+        .map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
     let has_no_writes_flag =
         header.flags.is_some_and(|flags| flags.contains(shebang::ScriptFlags::NO_WRITES));
     Ok(scripts::run(cx, ScriptCode::Script(source), keys, arguments, is_read_only || has_no_writes_flag)

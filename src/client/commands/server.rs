@@ -6,7 +6,7 @@ use gyre_protocol::Reply;
 
 use crate::client::commands::{CommandError, CommandResult};
 
-const DEBUG: CommandError = CommandError::text(
+const DEBUG_NOT_ALLOWED: CommandError = CommandError::text(
     "ERR DEBUG command not allowed. Gyre does not implement it, because it can crash, block or corrupt a server.",
 );
 
@@ -24,7 +24,7 @@ fn time_reply(since_epoch: Duration) -> Reply {
 
 /// `DEBUG …`: always rejected.
 pub fn debug() -> CommandResult {
-    Err(DEBUG)
+    Err(DEBUG_NOT_ALLOWED)
 }
 
 #[cfg(test)]

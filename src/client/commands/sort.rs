@@ -23,7 +23,8 @@ pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
     options.is_for_script = cx.is_scripted();
     if let Some(option) = option_reading_other_keys(&argv)
         && let Some(user) = cx.restrictions()
-        && !table::lookup(args.get(0)).is_some_and(|command| user.may_read_all(command, args.args()))
+        && !table::lookup(args.get(0))
+            .is_some_and(|command| user.may_run_and_read_all_keys(command, args.args()))
     {
         let text = format!("ERR {option} option of SORT denied due to insufficient ACL permissions.");
         return Err(text_error(text));
@@ -32,7 +33,7 @@ pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let footprint = Footprint::default();
     footprint.add_values(cx, options.lookups_bytes(&source))?;
     let sorted = options.run(&source, &look_up(cx, options.lookups(&source), &footprint).await?)?;
-    footprint.add_values(cx, sorted.get_options_bytes())?;
+    footprint.add_values(cx, sorted.bytes_for_get_options())?;
     let looked_up = look_up(cx, sorted.lookups(), &footprint).await?;
     let Some(destination) = &options.store else { return Ok(reply(sorted.into_reply(looked_up))) };
     let values = sorted.values(looked_up);
@@ -73,8 +74,9 @@ async fn look_up(
 ) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
     let mut values = Vec::with_capacity(lookups.len());
     for lookups in lookups.chunks(LOOKUPS_AT_ONCE) {
-        let read_set = Footprint::default();
-        let records = Records::read(cx, lookups.iter().map(|lookup| &lookup.key[..]), &read_set).await?;
+        let records_footprint = Footprint::default();
+        let records =
+            Records::read(cx, lookups.iter().map(|lookup| &lookup.key[..]), &records_footprint).await?;
         for (SortLookup { field, .. }, record) in lookups.iter().zip(records.iter()) {
             let value = match field {
                 None => record.view(cx.now()).and_then(ValueView::text).map(Cow::into_owned),

@@ -52,13 +52,13 @@ pub async fn xread(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let request = StreamReadRequest::parse(&argv, false)?;
     // The ID `$` (the stream's last entry) is resolved only once, so that every retry of a blocked client
     // asks for the entries that follow the same entry.
-    let starts = inspect(cx, &request, |stream, _, start| ReadStart::parse(stream, start)).await?;
-    wait(cx, args, &request, async || read_once(cx, &request, &starts).await).await
+    let starts = check_streams(cx, &request, |stream, _, start| ReadStart::parse(stream, start)).await?;
+    attempt_or_block(cx, args, &request, async || read_once(cx, &request, &starts).await).await
 }
 
 /// Calls `check_stream` for each stream of `request` with the stream, its key and its start ID, and collects
 /// the results.
-async fn inspect<T>(
+async fn check_streams<T>(
     cx: &CommandContext,
     request: &StreamReadRequest<'_>,
     check_stream: impl Fn(&KeyWriteSet, &[u8], &[u8]) -> Result<T, CollectionError>,
@@ -72,7 +72,7 @@ async fn inspect<T>(
 }
 
 /// Runs `attempt` once or, if the command has `BLOCK`, until it returns a reply or the command times out.
-async fn wait(
+async fn attempt_or_block(
     cx: &CommandContext,
     args: &Arguments,
     request: &StreamReadRequest<'_>,
@@ -116,9 +116,9 @@ pub async fn xreadgroup(cx: &CommandContext, args: &Arguments) -> CommandResult 
     let (group, _) = request.group.ok_or(CommandError::SYNTAX)?;
     if request.streams.len() > 1 {
         // Validate all streams first, so that nothing is delivered if one of them is rejected.
-        inspect(cx, &request, |stream, key, start| check_group_read(stream, key, group, start)).await?;
+        check_streams(cx, &request, |stream, key, start| check_group_read(stream, key, group, start)).await?;
     }
-    wait(cx, args, &request, async || deliver_once(cx, &request).await).await
+    attempt_or_block(cx, args, &request, async || deliver_once(cx, &request).await).await
 }
 
 /// Delivers the available entries to the group's consumer without blocking; `None` if there are none.

@@ -59,7 +59,7 @@ impl Client {
     }
 
     /// Sends `line`, and returns the RESP encoding of the reply as a string.
-    fn wire(&mut self, line: &str) -> String {
+    fn send_and_encode(&mut self, line: &str) -> String {
         let mut out = Vec::new();
         self.send(line).write(&mut Writer::new(&mut out, self.settings.resp));
         String::from_utf8(out).unwrap()
@@ -112,7 +112,7 @@ fn replies_are_byte_for_byte_those_of_redis() {
         ("ASKING", "+OK\r\n"),
         ("COMMAND GETKEYS get a", "*1\r\n$1\r\na\r\n"),
     ] {
-        assert_eq!(Client::new().wire(line), reply, "{line}");
+        assert_eq!(Client::new().send_and_encode(line), reply, "{line}");
     }
 }
 
@@ -136,9 +136,9 @@ fn error_messages_match_redis() {
         ("CLUSTER REPLICAS abc", "ERR Unknown node abc"),
         ("CLUSTER COUNT-FAILURE-REPORTS abc", "ERR Unknown node abc"),
     ] {
-        assert_eq!(client.wire(line), format!("-{text}\r\n"), "{line}");
+        assert_eq!(client.send_and_encode(line), format!("-{text}\r\n"), "{line}");
     }
-    assert!(client.wire("DEBUG SLEEP 0").starts_with("-ERR DEBUG command not allowed"));
+    assert!(client.send_and_encode("DEBUG SLEEP 0").starts_with("-ERR DEBUG command not allowed"));
 }
 
 #[test]

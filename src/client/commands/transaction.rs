@@ -77,7 +77,7 @@ pub async fn exec(cx: &CommandContext) -> CommandResult {
             } else {
                 cx
             };
-            let cx = if commands.iter().any(acl::changes_users) { &acl::with_majority(cx) } else { cx };
+            let cx = if commands.iter().any(acl::changes_users) { &acl::with_strict_quorum(cx) } else { cx };
             let txn = TransactionRequest {
                 is_exec: true,
                 watched,

@@ -49,7 +49,7 @@ pub fn value_reply(record: &Record, now: UnixMillis) -> CommandResult {
 }
 
 pub async fn exists(cx: &CommandContext, key: &[u8]) -> Result<bool, CommandError> {
-    let record = cx.read_versions(cx.db(), key).await?;
+    let record = cx.read_metadata(cx.db(), key).await?;
     Ok(record.is_live(cx.now()))
 }
 

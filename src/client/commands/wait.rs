@@ -19,11 +19,11 @@ use crate::client::rpc;
 
 /// The first and the longest pause between two queries of a ledger. Each pause is twice as long as the one
 /// before.
-const POLL_MIN: Duration = Duration::from_millis(1);
-const POLL_MAX: Duration = Duration::from_millis(16);
+const POLL_PAUSE_MIN: Duration = Duration::from_millis(1);
+const POLL_PAUSE_MAX: Duration = Duration::from_millis(16);
 /// How long WAIT waits for a ledger's current acknowledgment count if the receipts already show as many
 /// replicas as the client has asked for.
-const OPTIONAL_REFRESH_MAX: Duration = Duration::from_millis(10);
+const OPTIONAL_REFRESH_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// `WAIT replicas milliseconds`: waits until that many replicas have every write of this connection, and
 /// returns how many do. The count includes this node if it is one of the replicas, whereas Redis does not
@@ -31,7 +31,7 @@ const OPTIONAL_REFRESH_MAX: Duration = Duration::from_millis(10);
 pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let wanted = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let time_limit = parse_timeout(args.get(2))?;
-    let acked = acknowledged(cx, usize::try_from(wanted).unwrap_or(0), time_limit).await;
+    let acked = wait_for_acknowledgments(cx, usize::try_from(wanted).unwrap_or(0), time_limit).await;
     Ok(Reply::count(acked))
 }
 
@@ -48,7 +48,9 @@ pub async fn waitaof(cx: &CommandContext, args: &Arguments) -> CommandResult {
         .ok_or(CommandError::text("ERR value is out of range, must be positive"))?;
     let time_limit = parse_timeout(args.get(3))?;
     let replicas = match cx.node().config.load().appendfsync {
-        FsyncPolicy::Always => acknowledged(cx, wanted.saturating_add(1), time_limit).await.saturating_sub(1),
+        FsyncPolicy::Always => {
+            wait_for_acknowledgments(cx, wanted.saturating_add(1), time_limit).await.saturating_sub(1)
+        }
         FsyncPolicy::EverySecond | FsyncPolicy::No => 0,
     };
     let synced = local == 1 && cx.sync().await;
@@ -65,7 +67,7 @@ fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
 /// How many replicas have acknowledged the least replicated write of this connection. Returns when that count
 /// reaches `wanted`, or after `time_limit`, but at the latest when no more acknowledgments can arrive. If the
 /// connection has not written anything, returns the number of live replicas.
-async fn acknowledged(cx: &CommandContext, wanted: usize, time_limit: Option<Duration>) -> usize {
+async fn wait_for_acknowledgments(cx: &CommandContext, wanted: usize, time_limit: Option<Duration>) -> usize {
     // The result is 0 in two cases: inside a transaction that has written something, because those writes are
     // not replicated yet, and in a script that was forwarded from another node, because the receipts are with
     // the client's connection on that node.
@@ -79,7 +81,7 @@ async fn acknowledged(cx: &CommandContext, wanted: usize, time_limit: Option<Dur
     let ledgers = own.session.borrow().acknowledgments.ledgers();
     join_all(ledgers.into_iter().map(|ledger| timeout_at(deadline, poll(cx, &own, ledger, wanted)))).await;
     while count() < wanted && Instant::now() < deadline && !own.is_closed() {
-        let _ = timeout_at(deadline, sleep(POLL_MAX)).await;
+        let _ = timeout_at(deadline, sleep(POLL_PAUSE_MAX)).await;
     }
     count()
 }
@@ -97,17 +99,17 @@ async fn poll(cx: &CommandContext, connection: &Connection, ledger: LedgerId, wa
         }
     };
     if is_enough() {
-        let _ = tokio::time::timeout(OPTIONAL_REFRESH_MAX, refresh()).await;
+        let _ = tokio::time::timeout(OPTIONAL_REFRESH_TIMEOUT, refresh()).await;
         return;
     }
-    let mut pause = POLL_MIN;
+    let mut pause = POLL_PAUSE_MIN;
     loop {
         refresh().await;
         if is_enough() {
             return;
         }
         sleep(pause).await;
-        pause = POLL_MAX.min(2 * pause);
+        pause = POLL_PAUSE_MAX.min(2 * pause);
     }
 }
 
@@ -123,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_whole_milliseconds_and_zero_is_none() {
+    fn timeouts_are_whole_milliseconds_and_zero_means_no_limit() {
         assert_eq!(parse_timeout(b"250"), Ok(Some(Duration::from_millis(250))));
         assert_eq!(parse_timeout(b"0"), Ok(None));
         assert_eq!(parse_timeout(b"-1"), Err(CommandError::text("ERR timeout is negative")));

@@ -182,7 +182,7 @@ async fn put(caller: &Caller<'_>, request: Request<Incoming>, key: &[u8]) -> Res
     let value = read_body(&cx, request).await?;
     // The user's ACL rules may have changed during the upload.
     caller.authorize_with(&params, &[command_name, key])?;
-    if cx.node().is_over_limit.load(Ordering::Relaxed) {
+    if cx.node().is_over_max_data.load(Ordering::Relaxed) {
         return Err(Problem::new(StatusCode::INSUFFICIENT_STORAGE, MAX_DATA_EXCEEDED));
     }
     let expiry = params.expiry(cx.now())?;

@@ -193,7 +193,7 @@ impl HttpSession {
             ));
         }
         let users = &self.connections.shared.users;
-        if !users.are_known() {
+        if !users.are_loaded() {
             return Err(Problem::unavailable(users_not_loaded_reason(self.worker.node())));
         }
         let user = match request.headers().get(header::AUTHORIZATION) {
@@ -201,7 +201,7 @@ impl HttpSession {
             Some(header) => {
                 let (name, password) =
                     request::credentials(header).unwrap_or((DEFAULT_USER_NAME.to_vec(), Vec::new()));
-                let user = users.log_in(&name, &password, &config);
+                let user = users.authenticate(&name, &password, &config);
                 if user.is_none() {
                     let entry = AclViolation::failed_login(
                         CommandOrigin::TopLevel,
@@ -219,7 +219,8 @@ impl HttpSession {
         // browser would then let it read the responses as same-origin.
         let host =
             request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-        let is_passwordless = users.find(&user.name, &config).is_none_or(|user| user.needs_no_password());
+        let is_passwordless =
+            users.get_with_requirepass(&user.name, &config).is_none_or(|user| user.accepts_any_password());
         if config.protected_mode && is_passwordless && !request::is_ip_or_localhost(host) {
             return Err(Problem::new(
                 StatusCode::FORBIDDEN,

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_cover_all_nodes_and_exclude_blocking_commands() {
+    fn percentiles_cover_all_nodes_and_exclude_blocking_commands() {
         let sum = TrafficStats::aggregate(&[
             calls("get", 90, 8),
             calls("get", 10, 1024),

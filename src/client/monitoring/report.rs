@@ -110,7 +110,11 @@ impl NodeReport {
             data_bytes: store.engine.table_bytes + store.engine.memtable_bytes,
             disk_free_bytes: store.disk.free,
             hints: node.store.hint_stats().iter().map(|target| target.keys).sum(),
-            repair_age_seconds: repair::oldest_seconds(&node.control.load().repair, now, node.started_at),
+            repair_age_seconds: repair::oldest_unverified_seconds(
+                &node.control.load().repair,
+                now,
+                node.started_at,
+            ),
         };
         let warnings = status::warnings(node);
         NodeReport {

@@ -57,7 +57,7 @@ fn complete(pipeline: &mut Pipeline, sequence: u32, text: &str) {
 }
 
 #[test]
-fn replies_leave_in_request_order() {
+fn replies_are_sent_in_request_order() {
     let mut pipeline = pipeline();
     let first = pipeline.begin(pending(1, Access::Read));
     let second = pipeline.begin(pending(2, Access::Read));
@@ -89,7 +89,7 @@ fn messages_keep_their_order_around_a_reply_and_long_ones_are_shared() {
 }
 
 #[test]
-fn a_read_waits_for_a_write_of_its_key_only() {
+fn a_read_waits_only_for_writes_to_the_same_key() {
     let mut pipeline = pipeline();
     let write = pipeline.begin(pending(1, Access::BlindWrite));
     assert!(pipeline.may_start(2, Access::Read));
@@ -150,7 +150,7 @@ fn no_command_begins_while_replies_wait_for_an_earlier_one() {
     assert!(pipeline.reply_slots.len() < REPLY_BYTES_MAX / 32, "the size of each reply slot is counted too");
     complete(&mut pipeline, first, "");
     assert!(pipeline.has_capacity());
-    assert_eq!(pipeline.slot_bytes, 0);
+    assert_eq!(pipeline.reply_slot_bytes, 0);
 }
 
 #[test]
@@ -164,18 +164,18 @@ fn replies_are_expected_to_be_as_long_as_the_last_ones() {
     let (first, _) = read();
     let started_count =
         1 + std::iter::from_fn(|| Some(read())).take_while(|(_, has_capacity)| *has_capacity).count() + 1;
-    assert_eq!(started_count, REPLY_BYTES_MAX / EXPECTED_BYTES_START, "no reply size is known yet");
+    assert_eq!(started_count, REPLY_BYTES_MAX / INITIAL_EXPECTED_BYTES, "no reply size is known yet");
     complete(&mut pipeline, first, &"x".repeat(REPLY_BYTES_MAX / 2));
     pipeline.out.clear();
     for sequence in 1..u32::try_from(started_count).unwrap() {
         complete(&mut pipeline, sequence, "");
     }
-    assert_eq!(pipeline.slot_bytes, 0);
-    assert!((EXPECTED_BYTES_MIN..EXPECTED_BYTES_START).contains(&pipeline.expected_bytes));
+    assert_eq!(pipeline.reply_slot_bytes, 0);
+    assert!((EXPECTED_BYTES_MIN..INITIAL_EXPECTED_BYTES).contains(&pipeline.expected_bytes));
     // A reply whose size is known is counted with exactly that size.
     pipeline.begin(PendingCommand { shape: ReplyShape::Value, ..pending(1, Access::Read) });
     pipeline.expect_reply_bytes(7);
-    assert_eq!(pipeline.slot_bytes, 7);
+    assert_eq!(pipeline.reply_slot_bytes, 7);
 }
 
 #[test]

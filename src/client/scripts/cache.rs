@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_total_length_is_bounded() {
+    fn the_total_size_of_a_partition_is_bounded() {
         let mut cache = ScriptCache::default();
         (0..5).for_each(|number| {
             cache.insert(&script(number, PARTITION_BYTES_MAX / 4), Provenance::Evaluated, Hlc(0));

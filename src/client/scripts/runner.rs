@@ -26,7 +26,7 @@ pub struct Interpreters {
     /// A script holds this lock while it yields to the event loop. Long-running scripts therefore take turns:
     /// each iteration of the event loop resumes only one of them, so that together they delay the worker's
     /// other clients no more than a single script does.
-    yielding: Mutex<()>,
+    yield_lock: Mutex<()>,
 }
 
 impl Default for Interpreters {
@@ -34,7 +34,7 @@ impl Default for Interpreters {
         Interpreters {
             idle: RefCell::default(),
             permits: Semaphore::new(RUNNING_MAX),
-            yielding: Mutex::new(()),
+            yield_lock: Mutex::new(()),
         }
     }
 }
@@ -54,7 +54,7 @@ impl Interpreters {
     }
 
     async fn yield_to_others(&self) {
-        let _queued = self.yielding.lock().await;
+        let _queued = self.yield_lock.lock().await;
         tokio::task::yield_now().await;
     }
 }
@@ -76,7 +76,7 @@ pub async fn run_to_completion(
     let script = &*registration.script;
     let _permit = interpreters.permits.acquire().await;
     let mut running = interpreters.take(cx)?.begin(call);
-    let (mut input, mut slice_started, mut is_reported) = (ScriptInput::Continue, script.started, false);
+    let (mut input, mut slice_started, mut has_warned) = (ScriptInput::Continue, script.started, false);
     loop {
         if let Some(reason) = script.stop_reason.get() {
             if let Some(transaction) = cx.transaction() {
@@ -96,14 +96,14 @@ pub async fn run_to_completion(
         if matches!(input, ScriptInput::Continue) || slice_started.elapsed() >= TIME_SLICE {
             interpreters.yield_to_others().await;
             slice_started = Instant::now();
-            supervise(cx, script, &mut is_reported);
+            supervise(cx, script, &mut has_warned);
         }
     }
 }
 
 /// Stops `script` if it has exceeded `script-timeout-ms`. Once the script has run for [`SLOW_AFTER`], also
 /// logs a single warning, and stops the script if the ACL user who started it has been deleted.
-fn supervise(cx: &CommandContext, script: &RunningScript, is_reported: &mut bool) {
+fn supervise(cx: &CommandContext, script: &RunningScript, has_warned: &mut bool) {
     let (elapsed, timeout_ms) = (script.started.elapsed(), cx.node().config.load().script_timeout_ms);
     if timeout_ms > 0 && elapsed >= Duration::from_millis(timeout_ms) {
         _ = script.stop_reason.set(StopReason::TimedOut);
@@ -111,7 +111,7 @@ fn supervise(cx: &CommandContext, script: &RunningScript, is_reported: &mut bool
         if cx.user().is_some_and(|user| !cx.shared().users.contains(user)) {
             _ = script.stop_reason.set(StopReason::UserDeleted);
         }
-        if !std::mem::replace(is_reported, true) {
+        if !std::mem::replace(has_warned, true) {
             let seconds = SLOW_AFTER.as_secs();
             tracing::warn!(script = script.name(), "a script has run for {seconds} s; SCRIPT KILL stops it");
         }

@@ -50,7 +50,7 @@ pub async fn load(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, Comm
     check_syntax(cx, &source).await?;
     // A node that exceeds `max-data` rejects only scripts that are not stored yet. Clients load their scripts
     // again after every reconnect, and those repeated loads must succeed.
-    if cx.node().is_over_limit.load(Ordering::Relaxed) && read_stored(cx, source.sha()).await?.is_none() {
+    if cx.node().is_over_max_data.load(Ordering::Relaxed) && read_stored(cx, source.sha()).await?.is_none() {
         return Err(CommandError::text(MAX_DATA_EXCEEDED));
     }
     let flushed_at = cx.shared().scripts.cache(cx.node()).flushed_at();
@@ -81,9 +81,9 @@ fn lookup(cx: &CommandContext, sha: Sha) -> Result<ScriptSource, Hlc> {
 async fn fetch(cx: &CommandContext, sha: Sha, flushed_at: Hlc) -> Result<Option<ScriptSource>, CommandError> {
     let (source, provenance) = match read_stored(cx, sha).await {
         Ok(Some(source)) => (source, Provenance::Loaded),
-        missing => match fetch_from_peers(cx, sha, flushed_at).await {
+        missing_or_error => match fetch_from_peers(cx, sha, flushed_at).await {
             Some(source) => (source, Provenance::Evaluated),
-            None => return missing,
+            None => return missing_or_error,
         },
     };
     cx.shared().scripts.cache(cx.node()).insert(&source, provenance, flushed_at);

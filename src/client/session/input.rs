@@ -16,7 +16,7 @@ const IDLE_BUFFER_BYTES_MAX: usize = 256 << 10;
 /// Once the missing part of a large request is at most this many times as long as the part that has arrived,
 /// the buffer grows to the request's full size in one step. Growing a buffer copies its contents, so if it
 /// grew when most of the request had arrived, the request would briefly be in memory twice.
-const PREALLOCATE_DIVISOR: usize = 8;
+const PREALLOCATE_RATIO_MAX: usize = 8;
 /// Only the part of a connection's input that exceeds this size counts toward the node's memory budget.
 const UNCOUNTED_INPUT_BYTES: usize = 1 << 20;
 
@@ -69,7 +69,7 @@ impl Session {
         // argument. Until enough of the request has arrived (see `PREALLOCATE_RATIO_MAX`), the buffer
         // therefore only doubles in size.
         let received = self.buffer.len();
-        if self.missing_bytes / PREALLOCATE_DIVISOR <= received { self.missing_bytes } else { received }
+        if self.missing_bytes / PREALLOCATE_RATIO_MAX <= received { self.missing_bytes } else { received }
             .max(READ_BYTES_MIN)
     }
 

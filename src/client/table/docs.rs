@@ -60,7 +60,7 @@ fn entry(command: &Command) -> (Reply, Reply) {
     }
     let tree = syntax::parse(command.arguments).unwrap_or_default();
     if !tree.is_empty() {
-        let mut keys = KeyCounter { seen: 0, specs: command.keys };
+        let mut keys = KeySpecAssigner { assigned_count: 0, specs: command.keys };
         pairs.push(("arguments", arguments(&tree, &mut keys)));
     }
     if !command.subcommands().is_empty() {
@@ -72,18 +72,18 @@ fn entry(command: &Command) -> (Reply, Reply) {
 /// Assigns each key argument the index of the [`KeySpec`] that describes the argument's position in a
 /// request. The n-th key argument gets the n-th spec, not counting specs for derived keys. If there are more
 /// key arguments than specs, the remaining arguments get the last spec.
-struct KeyCounter {
+struct KeySpecAssigner {
     /// The number of key arguments that have been assigned a spec so far.
-    seen: usize,
+    assigned_count: usize,
     specs: &'static [KeySpec],
 }
 
-impl KeyCounter {
+impl KeySpecAssigner {
     fn next(&mut self) -> usize {
-        self.seen += 1;
+        self.assigned_count += 1;
         let explicit_specs =
             self.specs.iter().enumerate().filter(|(_, spec)| spec.location != KeyLocation::Derived);
-        explicit_specs.take(self.seen).last().map_or(0, |(index, _)| index)
+        explicit_specs.take(self.assigned_count).last().map_or(0, |(index, _)| index)
     }
 
     /// The index of the key spec for keys that are derived from a pattern, as in SORT, if the command has
@@ -93,11 +93,11 @@ impl KeyCounter {
     }
 }
 
-fn arguments(tree: &[Argument<'_>], keys: &mut KeyCounter) -> Reply {
+fn arguments(tree: &[Argument<'_>], keys: &mut KeySpecAssigner) -> Reply {
     Reply::Array(tree.iter().map(|argument| argument_map(argument, keys)).collect())
 }
 
-fn argument_map(argument: &Argument<'_>, keys: &mut KeyCounter) -> Reply {
+fn argument_map(argument: &Argument<'_>, keys: &mut KeySpecAssigner) -> Reply {
     let kind = match &argument.kind {
         ArgumentKind::Value(kind) => kind,
         ArgumentKind::PureToken => "pure-token",

@@ -26,12 +26,12 @@ pub fn count() -> Reply {
 pub fn by_full_name(name: &[u8]) -> Option<&'static Command> {
     match name.iter().position(|byte| *byte == b'|') {
         None => lookup(name),
-        Some(bar) => lookup(name.get(..bar)?)?.subcommand(name.get(bar + 1..)?),
+        Some(separator) => lookup(name.get(..separator)?)?.subcommand(name.get(separator + 1..)?),
     }
 }
 
 /// `COMMAND INFO [name …]`.
-pub fn infos(names: Args<'_>) -> Reply {
+pub fn info_by_names(names: Args<'_>) -> Reply {
     if names.is_empty() {
         return commands();
     }
@@ -211,7 +211,7 @@ mod tests {
         match resolve(args).expect("a known command").short_name() {
             "command" => commands(),
             "count" => count(),
-            "info" => infos(args.from(2)),
+            "info" => info_by_names(args.from(2)),
             "list" => list(args.from(2)),
             "getkeys" => get_keys(args.from(2), false),
             "getkeysandflags" => get_keys(args.from(2), true),
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn command_and_its_count_cover_the_table() {
+    fn command_and_command_count_cover_every_top_level_command() {
         let Reply::Array(entries) = call(&["COMMAND"]) else { panic!("expected an array") };
         assert_eq!(call(&["COMMAND", "COUNT"]), Reply::count(entries.len()));
         assert_eq!(entries.len(), top_level().count());

@@ -136,8 +136,8 @@ mod tests {
 
     use super::{KeySpec, counted_keys, derived_keys, first_half_after, key_after, key_anywhere_after, keys};
 
-    fn indexes(spec: KeySpec, arguments: usize) -> Vec<usize> {
-        let args: OwnedArgs = vec!["x"; arguments].into_iter().collect();
+    fn indexes(spec: KeySpec, arg_count: usize) -> Vec<usize> {
+        let args: OwnedArgs = vec!["x"; arg_count].into_iter().collect();
         spec.indexes(args.args()).collect()
     }
 

@@ -264,8 +264,8 @@ impl Command {
 
     /// Whether `arg_count`, which includes the command's name, satisfies the arity.
     pub fn accepts_arg_count(&self, arg_count: usize) -> bool {
-        let exact = self.arity.unsigned_abs();
-        if self.arity < 0 { arg_count >= exact } else { arg_count == exact }
+        let required = self.arity.unsigned_abs();
+        if self.arity < 0 { arg_count >= required } else { arg_count == required }
     }
 
     /// The name without the container: `get` for `config|get`.

@@ -101,7 +101,7 @@ proptest! {
     fn introspection_replies_to_arbitrary_arguments(args in prop::collection::vec(any_arg(), 0..6)) {
         let owned: OwnedArgs = args.iter().collect();
         let replies = [
-            introspect::infos(owned.args()),
+            introspect::info_by_names(owned.args()),
             introspect::list(owned.args()),
             introspect::get_keys(owned.args(), true),
             docs::docs(owned.args()),

@@ -95,7 +95,7 @@ struct CheckpointCursor {
     /// Buffered keys in descending order, so the next key is the last element.
     page: Vec<(SortKey, Record)>,
     /// The ring position at which the next page starts; `None` after the last page.
-    next: Option<u64>,
+    next_page_start: Option<u64>,
 }
 
 impl CheckpointCursor {
@@ -119,7 +119,13 @@ impl CheckpointCursor {
         }
         let checkpoint =
             Checkpoint::open(&path).map_err(|error| BackupError::Store { path: path.clone(), error })?;
-        Ok(CheckpointCursor { id: field(node, "id"), path, checkpoint, page: Vec::new(), next: Some(0) })
+        Ok(CheckpointCursor {
+            id: field(node, "id"),
+            path,
+            checkpoint,
+            page: Vec::new(),
+            next_page_start: Some(0),
+        })
     }
 
     /// Whether this checkpoint belongs to `replica` and has complete data for `slot`.
@@ -129,7 +135,7 @@ impl CheckpointCursor {
 
     /// Reads pages until a key is buffered or the checkpoint is exhausted.
     fn fill(&mut self) -> Result<(), BackupError> {
-        while let Some(from) = self.next.filter(|_| self.page.is_empty()) {
+        while let Some(from) = self.next_page_start.filter(|_| self.page.is_empty()) {
             let page = self
                 .checkpoint
                 .page(from)
@@ -138,7 +144,7 @@ impl CheckpointCursor {
                 self.page.push(((KeyRef::new(db, &key).prefix(), db, key), record));
             }
             self.page.sort_by(|(one, _), (other, _)| other.cmp(one));
-            self.next = page.next;
+            self.next_page_start = page.next;
         }
         Ok(())
     }

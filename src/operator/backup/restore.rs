@@ -94,7 +94,7 @@ fn is_empty(connection: &mut Connection) -> Result<bool, RedisError> {
 fn check_age(target: &NodeClient, backup: &Backup) -> Result<(), BackupError> {
     let deletes_until_ms = number_field(&backup.manifest, "deletions-until-ms")?;
     for node in target.live_nodes()? {
-        if !matches!(node.query(&["GYRE", "TOMBSTONE-CUTOFF"])?, Value::Int(until) if until.unsigned_abs() < deletes_until_ms)
+        if !matches!(node.query(&["GYRE", "TOMBSTONE-CUTOFF"])?, Value::Int(cutoff_ms) if cutoff_ms.unsigned_abs() < deletes_until_ms)
         {
             return Err(BackupError::TooOld);
         }

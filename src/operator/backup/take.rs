@@ -32,10 +32,10 @@ pub fn take(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     let _lock = lock(dir)?;
     // Remove the files of a failed backup, which could fill the disk. If the removal fails, the next backup
     // tries again and reports the error.
-    take_locked(target, dir).inspect_err(|_| drop(fs::remove_dir_all(dir.join(PARTIAL_DIR))))
+    take_under_lock(target, dir).inspect_err(|_| drop(fs::remove_dir_all(dir.join(PARTIAL_DIR))))
 }
 
-fn take_locked(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
+fn take_under_lock(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     let (started, final_dir) =
         (Instant::now(), dir.join(jiff::Timestamp::now().strftime(NAME_FORMAT).to_string()));
     let partial_dir = dir.join(PARTIAL_DIR);

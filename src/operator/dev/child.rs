@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{DevError, DevNode, MEMORY_VARIABLE, PER_NODE_VARIABLES};
+use super::{DevError, DevNodeSpec, MEMORY_VARIABLE, PER_NODE_VARIABLES};
 
 /// Maximum number of bytes shown from the end of a log.
 const TAIL_BYTES: u64 = 2_000;
@@ -18,7 +18,7 @@ const TAIL_LINES: usize = 10;
 
 /// A running or exited server process. Killed when dropped.
 pub(super) struct NodeProcess {
-    pub(super) spec: DevNode,
+    pub(super) spec: DevNodeSpec,
     child: Child,
 }
 
@@ -27,7 +27,7 @@ impl NodeProcess {
     /// `GYRE_MEMORY`, so a `--memory` flag in `arguments` overrides it.
     pub(super) fn start(
         program: &Path,
-        spec: &DevNode,
+        spec: &DevNodeSpec,
         arguments: &[String],
         memory: &OsStr,
     ) -> Result<NodeProcess, DevError> {
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     fn shell(dir: &Path, script: &str) -> NodeProcess {
-        let spec = DevNode { number: 1, port: 1, peer_port: 2, dir: dir.join("node-1") };
+        let spec = DevNodeSpec { number: 1, port: 1, peer_port: 2, dir: dir.join("node-1") };
         NodeProcess::start(Path::new("/bin/sh"), &spec, &["-c".into(), script.into()], "64mb".as_ref())
             .unwrap()
     }
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn a_failed_spawn_names_the_node() {
         let dir = tempfile::tempdir().unwrap();
-        let spec = DevNode { number: 7, port: 1, peer_port: 2, dir: dir.path().into() };
+        let spec = DevNodeSpec { number: 7, port: 1, peer_port: 2, dir: dir.path().into() };
         let Err(error) = NodeProcess::start(Path::new("/nonexistent"), &spec, &[], "64mb".as_ref()) else {
             panic!("there is no such program")
         };

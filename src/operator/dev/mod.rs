@@ -100,7 +100,7 @@ pub enum DevError {
 
 /// The ports and directory of one node of a dev cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DevNode {
+pub(crate) struct DevNodeSpec {
     /// The node's number, starting at 1.
     pub(crate) number: u16,
     pub(crate) port: u16,
@@ -108,7 +108,7 @@ pub(crate) struct DevNode {
     pub(crate) dir: PathBuf,
 }
 
-impl DevNode {
+impl DevNodeSpec {
     pub(crate) fn log(&self) -> PathBuf {
         self.dir.join("log")
     }
@@ -152,7 +152,7 @@ pub fn run(options: &DevOptions) -> Result<(), DevError> {
     result
 }
 
-fn node_specs(options: &DevOptions) -> Result<Vec<DevNode>, DevError> {
+fn node_specs(options: &DevOptions) -> Result<Vec<DevNodeSpec>, DevError> {
     let out_of_range = || DevError::PortOutOfRange { nodes: options.nodes, port: options.port };
     let dir = std::path::absolute(&options.dir)
         .map_err(|source| DevError::System { action: format!("find {}", options.dir.display()), source })?;
@@ -160,7 +160,7 @@ fn node_specs(options: &DevOptions) -> Result<Vec<DevNode>, DevError> {
         let port = options.port.checked_add(index).ok_or_else(out_of_range)?;
         let peer_port = port.checked_add(PEER_PORT_OFFSET).ok_or_else(out_of_range)?;
         let number = index + 1;
-        Ok(DevNode { number, port, peer_port, dir: dir.join(format!("node-{number}")) })
+        Ok(DevNodeSpec { number, port, peer_port, dir: dir.join(format!("node-{number}")) })
     };
     (0..options.nodes).map(spec_at).collect()
 }
@@ -168,8 +168,8 @@ fn node_specs(options: &DevOptions) -> Result<Vec<DevNode>, DevError> {
 /// The flags of one node.
 fn arguments(
     options: &DevOptions,
-    node_specs: &[DevNode],
-    spec: &DevNode,
+    node_specs: &[DevNodeSpec],
+    spec: &DevNodeSpec,
     tls: Option<&DevCertificates>,
 ) -> Vec<String> {
     let seeds: Vec<String> = node_specs.iter().map(|spec| format!("127.0.0.1:{}", spec.peer_port)).collect();
@@ -194,7 +194,7 @@ fn arguments(
 }
 
 /// Checks that every port can be bound, before any node is started.
-fn check_ports(node_specs: &[DevNode]) -> Result<(), DevError> {
+fn check_ports(node_specs: &[DevNodeSpec]) -> Result<(), DevError> {
     for spec in node_specs {
         for (port, purpose) in [(spec.port, "the client port"), (spec.peer_port, "the peer port")] {
             let node = spec.number;
@@ -212,11 +212,11 @@ fn check_ports(node_specs: &[DevNode]) -> Result<(), DevError> {
 /// Waits for the cluster to bootstrap, and then until a signal arrives or all nodes have exited.
 fn supervise(
     nodes: &mut [NodeProcess],
-    node_specs: &[DevNode],
+    node_specs: &[DevNodeSpec],
     tls: Option<&DevCertificates>,
     signals: &mut Signals,
 ) -> Result<(), DevError> {
-    if !wait_for_ring(nodes, node_specs, tls, signals)? {
+    if !wait_for_bootstrap(nodes, node_specs, tls, signals)? {
         return Ok(());
     }
     print(&connection_instructions(node_specs, tls));
@@ -243,16 +243,16 @@ fn supervise(
 }
 
 /// Waits for the cluster to bootstrap. Returns `false` if a signal arrives first.
-fn wait_for_ring(
+fn wait_for_bootstrap(
     nodes: &mut [NodeProcess],
-    node_specs: &[DevNode],
+    node_specs: &[DevNodeSpec],
     tls: Option<&DevCertificates>,
     signals: &mut Signals,
 ) -> Result<bool, DevError> {
     print(&format!("Starting {} nodes, logs in {}\n", node_specs.len(), log_pattern(node_specs)));
     let started = Instant::now();
     let mut next_report = REPORT_INTERVAL;
-    let mut waiting: Vec<(&DevNode, String)> =
+    let mut waiting: Vec<(&DevNodeSpec, String)> =
         node_specs.iter().map(|spec| (spec, String::from("starting"))).collect();
     while signals.pending().next().is_none() {
         for node in nodes.iter_mut() {
@@ -307,7 +307,7 @@ fn stop(nodes: &mut [NodeProcess], signals: &mut Signals) {
     }
 }
 
-fn connection_instructions(node_specs: &[DevNode], tls: Option<&DevCertificates>) -> String {
+fn connection_instructions(node_specs: &[DevNodeSpec], tls: Option<&DevCertificates>) -> String {
     let tls = tls.map(DevCertificates::client_flags).unwrap_or_default();
     let mut text = String::from("\nThe cluster is ready. Any node serves any key:\n");
     for spec in node_specs {
@@ -319,7 +319,7 @@ fn connection_instructions(node_specs: &[DevNode], tls: Option<&DevCertificates>
     text
 }
 
-fn log_pattern(node_specs: &[DevNode]) -> String {
+fn log_pattern(node_specs: &[DevNodeSpec]) -> String {
     let parent = node_specs.first().and_then(|spec| spec.dir.parent()).unwrap_or(Path::new("."));
     parent.join("node-*").join("log").display().to_string()
 }
@@ -350,7 +350,7 @@ mod tests {
         let node_specs = node_specs(&options).unwrap();
         assert_eq!(
             node_specs[2],
-            DevNode { number: 3, port: 7002, peer_port: 17002, dir: "/d/node-3".into() }
+            DevNodeSpec { number: 3, port: 7002, peer_port: 17002, dir: "/d/node-3".into() }
         );
         let line = arguments(&options, &node_specs, &node_specs[1], None).join(" ");
         assert_eq!(
@@ -378,7 +378,7 @@ mod tests {
     fn a_port_in_use_is_reported_with_its_node() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let spec = DevNode { number: 2, port, peer_port: 0, dir: "/d".into() };
+        let spec = DevNodeSpec { number: 2, port, peer_port: 0, dir: "/d".into() };
         let error = check_ports(&[spec]).unwrap_err().to_string();
         assert!(error.starts_with(&format!("port {port}, the client port of node 2, is in use")), "{error}");
     }

@@ -33,7 +33,7 @@ pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, repair_age_se
     out.counter(
         "gyre_repair_served_requests_total",
         "Requests served for anti-entropy sessions initiated by peers.",
-        totals.served,
+        totals.steps_served,
     );
     let help = "Slots whose orphaned rows this node has handed off to the replicas of the slot.";
     out.counter("gyre_repair_orphaned_slots_transferred_total", help, totals.orphaned_slots);

@@ -35,8 +35,8 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
         "1 while the node rejects all writes except deletes for lack of disk space.",
         u64::from(disk.is_full),
     );
-    trees(out, tree);
-    corruption_metrics(out, corruption);
+    add_merkle_trees(out, tree);
+    add_corruption(out, corruption);
     out.counter("gyre_store_commits_total", "Batches committed.", *commits);
     out.counter("gyre_store_rows_committed_total", "Rows committed.", *rows_committed);
     out.counter("gyre_row_cache_hits_total", "Reads served from the row cache.", *cache_hits);
@@ -92,7 +92,7 @@ pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
 
 /// Adds the metrics of the Merkle trees. A *segment* is a sixteenth of a slot. A commit marks the segments
 /// that it changes as *dirty*, which means that their keys must be hashed again.
-fn trees(out: &mut MetricFamilies, tree: &TreeStats) {
+fn add_merkle_trees(out: &mut MetricFamilies, tree: &TreeStats) {
     out.gauge("gyre_merkle_keys", "Keys in the Merkle trees, including deleted keys.", tree.keys);
     out.gauge("gyre_merkle_leaves", "Leaves of the Merkle trees.", tree.leaves);
     out.gauge("gyre_merkle_bytes", "Bytes of the Merkle trees on disk, before compression.", tree.bytes);
@@ -111,7 +111,7 @@ fn trees(out: &mut MetricFamilies, tree: &TreeStats) {
     out.counter("gyre_merkle_hashed_keys_total", "Keys rehashed.", tree.keys_hashed);
 }
 
-fn corruption_metrics(out: &mut MetricFamilies, corruption: &CorruptionStats) {
+fn add_corruption(out: &mut MetricFamilies, corruption: &CorruptionStats) {
     let errors = corruption.errors;
     out.counter(
         "gyre_corruption_errors_total",

@@ -54,8 +54,8 @@ pub enum ImportError {
 
 impl ImportError {
     pub(super) fn server(name: &str, error: &RedisError) -> ImportError {
-        let timeout_hint = "the server timed out; if the URL is rediss://, check that the port uses TLS";
-        let reason = if error.is_timeout() { timeout_hint.to_string() } else { error.to_string() };
+        let timeout_message = "the server timed out; if the URL is rediss://, check that the port uses TLS";
+        let reason = if error.is_timeout() { timeout_message.to_string() } else { error.to_string() };
         ImportError::Server { name: name.to_string(), reason }
     }
 

@@ -42,8 +42,8 @@ fn write(target: &NodeClient, path: &Path) -> Result<ImportSummary, ImportError>
     for library in libraries(&mut connection).map_err(|error| target.error(&error))? {
         file.library(&library).map_err(&io_error)?;
     }
-    let (databases, keys) = databases(&mut connection).map_err(|error| target.error(&error))?;
-    let (bar, mut summary) = (progress_bar(keys, PROGRESS_TEMPLATE), ImportSummary::default());
+    let (databases, key_count) = databases(&mut connection).map_err(|error| target.error(&error))?;
+    let (bar, mut summary) = (progress_bar(key_count, PROGRESS_TEMPLATE), ImportSummary::default());
     for db in databases {
         for_each_key(&mut connection, &name, (db, ExpirySource::Relative { skew_ms: 0 }), &bar, |key| {
             summary.keys += 1;

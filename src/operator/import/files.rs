@@ -19,7 +19,7 @@ use super::{ImportError, ImportSummary, progress_bar};
 use crate::operator::status::NodeClient;
 
 /// Memory limit for decoding one key or command.
-const KEY_BYTES_MAX: u64 = 4 << 30;
+const DECODED_BYTES_MAX: u64 = 4 << 30;
 /// Size of the read buffer.
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -33,12 +33,12 @@ pub(super) fn import(
     keep_existing: bool,
 ) -> Result<ImportSummary, ImportError> {
     let files = if path.is_dir() { manifest_files(path)? } else { vec![path.to_path_buf()] };
-    let mut length = 0;
+    let mut total_bytes = 0;
     for file in &files {
-        length += fs::metadata(file).map_err(ImportError::io(file))?.len();
+        total_bytes += fs::metadata(file).map_err(ImportError::io(file))?.len();
     }
     // Each file is read twice: first to validate it, and then to import it.
-    let bar = progress_bar(2 * length, PROGRESS_TEMPLATE);
+    let bar = progress_bar(2 * total_bytes, PROGRESS_TEMPLATE);
     let mut needs_staging = false;
     for file in &files {
         // A pipe can be read only once, so it cannot be validated in advance. It is always loaded into the
@@ -61,8 +61,8 @@ pub(super) fn import(
     }
     for file in &files {
         let mut input = open(file, &bar)?;
-        if begins_with_dump(&mut input) {
-            let imported = import_dump(target, (file, input), keep_existing, |at_ms| at_ms, &mut summary);
+        if begins_with_rdb(&mut input) {
+            let imported = import_rdb(target, (file, input), keep_existing, |at_ms| at_ms, &mut summary);
             imported.map_err(ImportError::unfinished)?;
         }
     }
@@ -79,10 +79,10 @@ fn stage(
     let mut replay = AofReplay::start()?;
     for file in files {
         let mut input = open(file, bar)?;
-        if begins_with_dump(&mut input) {
-            input = import_dump(replay.node(), (file, input), false, postponed, summary)?;
+        if begins_with_rdb(&mut input) {
+            input = import_rdb(replay.staging_client(), (file, input), false, postponed, summary)?;
         }
-        replay.run(AofReader::new(input, KEY_BYTES_MAX), file, summary)?;
+        replay.run(AofReader::new(input, DECODED_BYTES_MAX), file, summary)?;
     }
     Ok(replay)
 }
@@ -93,7 +93,7 @@ fn open(file: &Path, bar: &ProgressBar) -> Result<impl BufRead, ImportError> {
 }
 
 /// Whether `input` begins with the magic string of an RDB file, `REDIS` or `VALKEY`.
-fn begins_with_dump(input: &mut impl BufRead) -> bool {
+fn begins_with_rdb(input: &mut impl BufRead) -> bool {
     input.fill_buf().is_ok_and(|head| head.starts_with(b"RED") || head.starts_with(b"VAL"))
 }
 
@@ -101,13 +101,13 @@ fn begins_with_dump(input: &mut impl BufRead) -> bool {
 /// the middle of a command.
 fn validate_file(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, ImportError> {
     let (mut input, to_error) = (open(file, bar)?, |error| ImportError::file(file, error));
-    if begins_with_dump(&mut input) {
-        let mut dump = gyre_rdb::RdbReader::open(input, KEY_BYTES_MAX).map_err(to_error)?;
+    if begins_with_rdb(&mut input) {
+        let mut dump = gyre_rdb::RdbReader::open(input, DECODED_BYTES_MAX).map_err(to_error)?;
         dump.try_for_each(|item| item.map(drop)).map_err(to_error)?;
         input = dump.into_input();
     }
     let mut has_commands = false;
-    for command in AofReader::new(input, KEY_BYTES_MAX) {
+    for command in AofReader::new(input, DECODED_BYTES_MAX) {
         match command {
             Ok(args) if args.first().is_some_and(|name| name.eq_ignore_ascii_case(b"swapdb")) => {
                 return Err(ImportError::UnsupportedSwapDb { file: file.to_path_buf() });
@@ -152,21 +152,23 @@ fn parse_manifest(manifest: &str) -> Option<Vec<&str>> {
 /// Writes the keys and functions of an RDB file or RDB preamble to `target`. Each key's deadline (its
 /// absolute expiry time) is first passed through `map_deadline`. Returns the rest of the input, which follows
 /// the RDB data.
-fn import_dump<R: BufRead>(
+fn import_rdb<R: BufRead>(
     target: &NodeClient,
     (path, input): (&Path, R),
     keep_existing: bool,
-    deadline: fn(u64) -> u64,
+    map_deadline: fn(u64) -> u64,
     summary: &mut ImportSummary,
 ) -> Result<R, ImportError> {
     let to_error = |error| ImportError::file(path, error);
-    let mut file = gyre_rdb::RdbReader::open(input, KEY_BYTES_MAX).map_err(to_error)?;
+    let mut file = gyre_rdb::RdbReader::open(input, DECODED_BYTES_MAX).map_err(to_error)?;
     let mut sink = Sink::open(target, keep_existing)?;
     let mut error = None;
     for item in file.by_ref() {
         match item {
             Ok(FileItem::Library(source)) => load_library(target, &source, summary)?,
-            Ok(FileItem::Entry(entry)) => put(&mut sink, summary, &entry, entry.expiry_ms.map(deadline))?,
+            Ok(FileItem::Entry(entry)) => {
+                put_entry(&mut sink, summary, &entry, entry.expiry_ms.map(map_deadline))?;
+            }
             Err(read_error) => error = Some(read_error),
         }
     }
@@ -174,7 +176,7 @@ fn import_dump<R: BufRead>(
     error.map_or_else(|| Ok(file.into_input()), |error| Err(to_error(error)))
 }
 
-fn put(
+fn put_entry(
     sink: &mut Sink,
     summary: &mut ImportSummary,
     entry: &DumpEntry,

@@ -64,7 +64,7 @@ impl AofReplay {
 
     /// A client for the staging node, with which the caller loads the RDB snapshot that precedes the
     /// commands. The caller must pass the deadlines of the snapshot's keys through [`postponed`].
-    pub(super) fn node(&self) -> &NodeClient {
+    pub(super) fn staging_client(&self) -> &NodeClient {
         &self.staging.target
     }
 
@@ -178,9 +178,9 @@ impl AofReplay {
         for library in server::libraries(connection).map_err(ImportError::staging)? {
             sink::load_library(target, &library, &mut summary)?;
         }
-        let (databases, keys) = server::databases(connection).map_err(ImportError::staging)?;
+        let (databases, key_count) = server::databases(connection).map_err(ImportError::staging)?;
         let (mut sink, bar) =
-            (Sink::open(target, keep_existing)?, progress_bar(keys, server::PROGRESS_TEMPLATE));
+            (Sink::open(target, keep_existing)?, progress_bar(key_count, server::PROGRESS_TEMPLATE));
         for db in databases {
             server::for_each_key(connection, STAGING_NAME, (db, ExpirySource::Absolute), &bar, |mut key| {
                 if !incomplete.is_empty() && incomplete.contains(&(db, key.name.clone())) {
@@ -216,8 +216,8 @@ fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
     match command.name {
         "move" => vec![(db, args.arg(1)), (number(args.arg(2)).unwrap_or(db), args.arg(1))],
         "copy" => {
-            let other = args.from(3).iter().skip_while(|arg| !is_keyword(arg, "db")).nth(1);
-            vec![(other.and_then(number).unwrap_or(db), args.arg(2))]
+            let destination_db = args.from(3).iter().skip_while(|arg| !is_keyword(arg, "db")).nth(1);
+            vec![(destination_db.and_then(number).unwrap_or(db), args.arg(2))]
         }
         _ => keys.map(|key| (db, key)).collect(),
     }
@@ -251,8 +251,8 @@ fn postpone_deadline(argv: &mut [Vec<u8>]) {
         (b"expireat", [_, time, ..]) => postpone(time, 1_000),
         (b"set", [_, _, options @ ..]) | (b"getex", [_, options @ ..]) => {
             for (unit, unit_ms) in [("pxat", 1), ("exat", 1_000)] {
-                if let Some(at) = options.iter().position(|option| is_keyword(option, unit))
-                    && let Some(time) = options.get_mut(at + 1)
+                if let Some(index) = options.iter().position(|option| is_keyword(option, unit))
+                    && let Some(time) = options.get_mut(index + 1)
                 {
                     postpone(time, unit_ms);
                 }

@@ -110,9 +110,9 @@ pub(super) fn import(
     let info = url.into_connection_info().map_err(|error| ImportError::server(url, &error))?;
     let name = info.addr().to_string();
     let to_error = |error: RedisError| ImportError::server(&name, &error);
-    let mut first = connect(info.clone()).map_err(to_error)?;
+    let mut first_connection = connect(info.clone()).map_err(to_error)?;
     let mut summary = ImportSummary::default();
-    match libraries(&mut first) {
+    match libraries(&mut first_connection) {
         Ok(libraries) => {
             libraries.iter().try_for_each(|library| load_library(target, library, &mut summary))?;
         }
@@ -122,9 +122,9 @@ pub(super) fn import(
         Err(error) => return Err(to_error(error)),
     }
     let (mut sink, expiry_source) = (Sink::open(target, keep_existing)?, ExpirySource::for_target(target));
-    let master_addresses = masters(&mut first, info.addr()).map_err(to_error)?;
+    let master_addresses = masters(&mut first_connection, info.addr()).map_err(to_error)?;
     if master_addresses.is_empty() {
-        import_from(&mut first, &name, database(url), expiry_source, &mut sink)?;
+        import_from(&mut first_connection, &name, database_in_url(url), expiry_source, &mut sink)?;
     }
     for (host, port) in master_addresses {
         let name = format!("{host}:{port}");
@@ -152,7 +152,7 @@ fn connect(info: ConnectionInfo) -> Result<Connection, RedisError> {
 }
 
 /// The database number in `url`, if it has one: 3 for `redis://host:6379/3`.
-fn database(url: &str) -> Option<u64> {
+fn database_in_url(url: &str) -> Option<u64> {
     url.split_once("://")?.1.split_once('/')?.1.split('?').next()?.parse().ok()
 }
 
@@ -167,8 +167,8 @@ fn import_from(
         Some(db) => key_counts(connection).map(|counts| (vec![db], counts.get(&db).copied().unwrap_or(0))),
         None => databases(connection),
     };
-    let (databases, keys) = found.map_err(|error| ImportError::server(name, &error))?;
-    let bar = progress_bar(keys, PROGRESS_TEMPLATE);
+    let (databases, key_count) = found.map_err(|error| ImportError::server(name, &error))?;
+    let bar = progress_bar(key_count, PROGRESS_TEMPLATE);
     for db in databases {
         for_each_key(connection, name, (db, expiry_source), &bar, |key| key.put(db, sink))?;
     }
@@ -256,25 +256,25 @@ pub(super) fn for_each_key(
 ) -> Result<(), ImportError> {
     let to_error = |error: RedisError| ImportError::server(name, &error);
     redis::cmd("SELECT").arg(db).exec(connection).map_err(to_error)?;
-    let (mut next, mut names): (u64, Vec<Vec<u8>>) =
+    let (mut cursor, mut names): (u64, Vec<Vec<u8>>) =
         redis::cmd("SCAN").arg(0).arg("COUNT").arg(SCAN_COUNT).query(connection).map_err(to_error)?;
     let mut pipeline_keys = PIPELINE_KEYS_INITIAL;
-    while !names.is_empty() || next != 0 {
+    while !names.is_empty() || cursor != 0 {
         let remaining = names.split_off(pipeline_keys.min(names.len()));
         let mut pipe = redis::pipe();
         for name in &names {
             pipe.cmd("DUMP").arg(name).cmd(expiry_source.command()).arg(name);
         }
         // Pipeline the next `SCAN` with the last keys of the current page.
-        let includes_scan = remaining.is_empty() && next != 0;
+        let includes_scan = remaining.is_empty() && cursor != 0;
         if includes_scan {
-            pipe.cmd("SCAN").arg(next).arg("COUNT").arg(SCAN_COUNT);
+            pipe.cmd("SCAN").arg(cursor).arg("COUNT").arg(SCAN_COUNT);
         }
         let count = names.len() * 2 + usize::from(includes_scan);
         let replies =
             connection.req_packed_commands(&pipe.get_packed_pipeline(), 0, count).map_err(to_error)?;
         let mut replies = replies.into_iter().map(|reply| reply.extract_error().map_err(to_error));
-        let (mut bytes, keys, origin_ms) = (0, names.len(), expiry_source.origin_ms());
+        let (mut bytes, key_count, origin_ms) = (0, names.len(), expiry_source.origin_ms());
         for name in names {
             let (payload, ttl) = (replies.next().transpose()?, replies.next().transpose()?);
             bar.inc(1);
@@ -287,11 +287,11 @@ pub(super) fn for_each_key(
         }
         names = remaining;
         if let Some(page) = replies.next() {
-            (next, names) = redis::from_redis_value(page?).map_err(|error| to_error(error.into()))?;
+            (cursor, names) = redis::from_redis_value(page?).map_err(|error| to_error(error.into()))?;
         }
-        pipeline_keys = (keys * PIPELINE_REPLY_BYTES)
+        pipeline_keys = (key_count * PIPELINE_REPLY_BYTES)
             .checked_div(bytes)
-            .map_or(SCAN_COUNT, |fits| fits.clamp(1, SCAN_COUNT));
+            .map_or(SCAN_COUNT, |fitting_keys| fitting_keys.clamp(1, SCAN_COUNT));
     }
     Ok(())
 }
@@ -309,7 +309,7 @@ mod tests {
             ("redis://host/0?protocol=resp3", Some(0)),
             ("unix:///run/redis.sock", None),
         ] {
-            assert_eq!(database(url), expected, "{url}");
+            assert_eq!(database_in_url(url), expected, "{url}");
         }
     }
 }

@@ -72,7 +72,7 @@ impl StagingNode {
 
     fn spawn() -> io::Result<StagingNode> {
         let (port, peer_port) = free_ports()?;
-        let password = random_name();
+        let password = random_hex();
         let mut command = Command::new(std::env::current_exe()?);
         // Remove the `GYRE_` variables that the operator has set, because they are meant for the cluster's
         // nodes.
@@ -84,7 +84,7 @@ impl StagingNode {
         command.env("GYRE_PORT", port.to_string()).env("GYRE_PEER_PORT", peer_port.to_string());
         command.env("GYRE_PROTO_MAX_BULK_LEN", STRING_BYTES_MAX.to_string());
         // Pass secrets in the environment, because other users can read a command line.
-        command.env("GYRE_REQUIREPASS", &password).env("GYRE_CLUSTER_SECRET", random_name());
+        command.env("GYRE_REQUIREPASS", &password).env("GYRE_CLUSTER_SECRET", random_hex());
         // Use a separate process group, so that Ctrl-C does not end the supervisor before it has cleaned up.
         command.arg(SUPERVISOR_COMMAND).stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
         let host = Ipv4Addr::LOCALHOST.to_string();
@@ -107,7 +107,7 @@ impl Drop for StagingNode {
 /// # Errors
 /// The directory cannot be created or removed, or the server cannot be started.
 pub fn supervise() -> Result<(), ImportError> {
-    let dir = std::env::temp_dir().join(format!("gyre-import-{}", random_name()));
+    let dir = std::env::temp_dir().join(format!("gyre-import-{}", random_hex()));
     DirBuilder::new().mode(0o700).create(&dir).map_err(ImportError::io(&dir))?;
     let served = serve_until_input_ends(&dir);
     served.and(fs::remove_dir_all(&dir)).map_err(ImportError::io(&dir))
@@ -131,6 +131,6 @@ fn free_ports() -> io::Result<(u16, u16)> {
     Ok((first.local_addr()?.port(), second.local_addr()?.port()))
 }
 
-fn random_name() -> String {
+fn random_hex() -> String {
     format!("{:032x}", rand::random::<u128>())
 }

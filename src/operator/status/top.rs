@@ -24,15 +24,15 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 /// Shows a live overview of the cluster until the user quits. With `as_json`, or if standard output is not a
 /// terminal, prints the overview once as JSON instead.
 pub fn top(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
-    let mut cached = None;
+    let mut cached_connection = None;
     if as_json || !io::stdout().is_terminal() {
-        return print(&fetch_overview(target, &mut cached)?, true, ToString::to_string);
+        return print(&fetch_overview(target, &mut cached_connection)?, true, ToString::to_string);
     }
     let (first, target, (sender, overviews)) =
-        (fetch_overview(target, &mut cached)?, target.clone(), mpsc::sync_channel(1));
+        (fetch_overview(target, &mut cached_connection)?, target.clone(), mpsc::sync_channel(1));
     // Poll on another thread, so that a slow node does not block keyboard input.
     thread::spawn(move || {
-        while sender.send(fetch_overview(&target, &mut cached)).is_ok() {
+        while sender.send(fetch_overview(&target, &mut cached_connection)).is_ok() {
             thread::sleep(POLL_INTERVAL);
         }
     });
@@ -45,11 +45,11 @@ pub fn top(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
 /// query on it fails.
 fn fetch_overview<T: DeserializeOwned>(
     target: &NodeClient,
-    cached: &mut Option<redis::Connection>,
+    cached_connection: &mut Option<redis::Connection>,
 ) -> Result<T, CliError> {
-    let mut connection = cached.take().map_or_else(|| target.connect(), Ok)?;
+    let mut connection = cached_connection.take().map_or_else(|| target.connect(), Ok)?;
     let text = redis::cmd("GYRE").arg("OVERVIEW").query::<String>(&mut connection);
-    *cached = text.is_ok().then_some(connection);
+    *cached_connection = text.is_ok().then_some(connection);
     let parsed = text.and_then(|text| Ok(serde_json::from_str(&text).map_err(io::Error::from)?));
     parsed.map_err(|error| target.error(&error))
 }

@@ -50,7 +50,7 @@ pub(super) fn members(worker: &Rc<Worker>) {
 
 /// Keeps a link to `target` open, reconnecting for as long as the target is needed.
 pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
-    let mut retry = RETRY_MIN;
+    let mut retry_delay = RETRY_MIN;
     let mut last_error = String::new();
     // If `target` is a seed: the ID of the node at the seed's address, once a handshake has revealed it.
     let mut seed_node = None;
@@ -70,13 +70,14 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
                 // Dial each seed at least once, even if all members are connected, because another process
                 // with this node's ID may be running at the seed's address. Once the node at that address is
                 // known, skip the seed if that node is connected, or if all members are.
-                let is_known = seed_node.is_some_and(|id| is_linked(id) || !is_any_missing(&worker));
-                worker.node().is_bootstrapped() && is_known
+                let can_skip_seed =
+                    seed_node.is_some_and(|id| is_linked(id) || !is_any_member_unconnected(&worker));
+                worker.node().is_bootstrapped() && can_skip_seed
             }
         };
         if !is_redundant {
             match connect(&worker, &address, &target).await {
-                Ok(()) => (retry, last_error) = (RETRY_MIN, String::new()),
+                Ok(()) => (retry_delay, last_error) = (RETRY_MIN, String::new()),
                 Err(ConnectError::AlreadyConnected(id)) => seed_node = Some(id),
                 Err(ConnectError::Handshake(HandshakeError::SelfConnection)) => {
                     if let (DialTarget::Seed(seed), Some(plane)) = (target, worker.control_plane()) {
@@ -100,8 +101,8 @@ pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
                 }
             }
         }
-        back_off(&worker, &target, retry).await;
-        retry = (retry * 2).min(RETRY_MAX);
+        back_off(&worker, &target, retry_delay).await;
+        retry_delay = (retry_delay * 2).min(RETRY_MAX);
     }
 }
 
@@ -121,7 +122,7 @@ async fn back_off(worker: &Worker, target: &DialTarget, delay_max: Duration) {
 }
 
 /// Whether any member lacks a link from this worker.
-fn is_any_missing(worker: &Worker) -> bool {
+fn is_any_member_unconnected(worker: &Worker) -> bool {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return false };
     topology.current_members().any(|member| member.id != worker.node().id && !worker.is_connected(member.id))
@@ -159,8 +160,8 @@ async fn open(worker: &Worker, address: &str) -> Result<NetStream, ConnectError>
 /// Connects, performs the handshake, and reads from the link until it closes.
 async fn connect(worker: &Rc<Worker>, address: &str, target: &DialTarget) -> Result<(), ConnectError> {
     let mut stream = open(worker, address).await?;
-    let may_be_known = matches!(target, DialTarget::Seed(_)) && worker.node().is_bootstrapped();
-    let is_redundant = |id| may_be_known && worker.is_connected(id);
+    let may_be_connected = matches!(target, DialTarget::Seed(_)) && worker.node().is_bootstrapped();
+    let is_redundant = |id| may_be_connected && worker.is_connected(id);
     let (peer, rest) = handshake::outbound(&mut stream, worker, &is_redundant).await?;
     let id = peer.identity.node;
     if is_redundant(id) {
@@ -187,7 +188,7 @@ async fn connect(worker: &Rc<Worker>, address: &str, target: &DialTarget) -> Res
     if let Some(plane) = worker.control_plane() {
         plane.linked(&peer, target);
     }
-    if worker.node().peers.connected(id, peer.identity.instance) {
+    if worker.node().peers.record_connected(id, peer.identity.instance) {
         tracing::info!(peer = %id, address, "peer is up");
     }
     let reason = read_frames(worker, read, rest, &peer, LinkDirection::Outbound(link_id)).await;
@@ -203,7 +204,7 @@ async fn connect(worker: &Rc<Worker>, address: &str, target: &DialTarget) -> Res
     if let Some(plane) = worker.control_plane() {
         plane.unlinked(id, target, is_lost);
     }
-    if worker.node().peers.disconnected(id) && !worker.node().stopping.load(Ordering::Acquire) {
+    if worker.node().peers.record_disconnected(id) && !worker.node().stopping.load(Ordering::Acquire) {
         tracing::warn!(peer = %id, address, reason, "peer is down");
     }
     Ok(())

@@ -83,14 +83,14 @@ pub(super) async fn check_own_incarnation(node: &Arc<Node>, incarnation: u64) ->
     if !node.is_bootstrapped() || node.identity.knows(incarnation) {
         return true;
     }
-    let (idle, grace) =
+    let (downtime, grace) =
         (node.identity.downtime_before(node.started_at), node.config.load().tombstone_grace_seconds());
-    if idle > Duration::from_secs(grace) {
+    if downtime > Duration::from_secs(grace) {
         node.stop_with_error(&format!(
             "the data directory is a stale copy, at least {} h old: another process has run as this node since the copy was made. Peers have \
              purged the tombstones of that time (see tombstone-grace), so deleted keys would reappear. Move the directory away and start \
              this node with --node-id {} to restore its data from the other replicas. To inspect the copy, start it with --new-cluster",
-            idle.as_secs() / 3_600,
+            downtime.as_secs() / 3_600,
             node.id
         ));
         return false;

@@ -155,7 +155,7 @@ async fn run(
         let progress = progress?;
         buffer.advance(progress.consumed);
         if let Some(peer) = progress.peer {
-            check_owner(stream, node).await?;
+            check_unix_user(stream, node).await?;
             return Ok((peer, buffer));
         }
     }
@@ -164,7 +164,7 @@ async fn run(
 /// Rejects a peer that has authenticated with neither a secret nor a certificate, unless it could access all
 /// data anyway. It could if the ACL allows everything to clients without credentials, or if it runs as the
 /// same Unix user as this node and so can read the data directory.
-async fn check_owner(stream: &NetStream, node: &Node) -> Result<(), ConnectError> {
+async fn check_unix_user(stream: &NetStream, node: &Node) -> Result<(), ConnectError> {
     let config = node.config.load_full();
     let is_authenticated = config.has_peer_authentication() || !config.peer_secret().is_empty();
     if is_authenticated || !node.restricts_anonymous.load(Ordering::Acquire) {

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use zerocopy::FromZeros;
 
 /// Number of bits that a key sets in its word.
-const BITS: u32 = 4;
+const BITS_SET_PER_KEY: u32 = 4;
 /// With fewer bits per key, the filter is too inaccurate to justify the scan of all keys.
 const BITS_PER_KEY_MIN: usize = 4;
 
@@ -72,7 +72,7 @@ impl KeyFilter {
         // already uses some of the original bits to select a stripe.
         let mixed =
             hash.wrapping_mul(0xd6e8_feb8_6659_fd93).rotate_left(32).wrapping_mul(0xd6e8_feb8_6659_fd93);
-        let mask = (0..BITS).fold(0, |mask, bit| mask | 1 << (mixed >> (6 * bit) & 63));
+        let mask = (0..BITS_SET_PER_KEY).fold(0, |mask, bit| mask | 1 << (mixed >> (6 * bit) & 63));
         let index = (mixed >> 32) as usize & self.words.len().wrapping_sub(1);
         (self.words.get(index), mask)
     }

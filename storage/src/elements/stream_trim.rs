@@ -154,11 +154,11 @@ impl TrimWatermark {
     /// tombstone.
     pub(super) fn has_observed(&self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
         let rank = content.and_then(split_content).map(|(name, _)| name.first().copied().unwrap_or(0));
-        let is_author =
+        let is_row_writer =
             |origin| origin == WriteOrigin::Node(version.node) || Some(origin) == rank.map(WriteOrigin::Rank);
         version.node == self.version.node
             || rank.is_some() && rank == id.primary_rank()
-            || self.observed().any(|(origin, newest)| is_author(origin) && version.hlc <= newest)
+            || self.observed().any(|(origin, newest)| is_row_writer(origin) && version.hlc <= newest)
     }
 }
 

@@ -86,8 +86,8 @@ fn commit(store: &Store, row: &Row<'_>) {
     store.commit(&mut batch).unwrap();
 }
 
-fn store_of(steps: &[(u64, Step)], large_elements: usize) -> Store {
-    let options = StoreOptions { row_cache_bytes: 0, large_elements, ..StoreOptions::new("") };
+fn store_of(steps: &[(u64, Step)], large_collection_threshold: usize) -> Store {
+    let options = StoreOptions { row_cache_bytes: 0, large_collection_threshold, ..StoreOptions::new("") };
     let store = Store::open_memory(&MemoryDisk::new(), &options).unwrap();
     steps.iter().for_each(|(hlc, step)| with_row(*hlc, step, |row| commit(&store, row)));
     store
@@ -145,8 +145,8 @@ proptest! {
 
     #[test]
     fn large_and_small_read_paths_report_the_same_key_state(steps in steps(), flush_hlc in 0u64..40) {
-        let [large, small] = [0, usize::MAX].map(|large_elements| {
-            let store = store_of(&steps, large_elements);
+        let [large, small] = [0, usize::MAX].map(|large_collection_threshold| {
+            let store = store_of(&steps, large_collection_threshold);
             store.set_flush_versions(&[version(flush_hlc)]).unwrap();
             let states = store.key_states(PrefixRange::of_slot(key().slot()), 9).unwrap().states;
             let live = store.live_keys(0, 0, PREFIX_END, 9, 999, UnixMillis(0)).unwrap().keys;

@@ -129,7 +129,7 @@ proptest! {
         prop_assert_eq!(assemble_row(key, &decoded_key, &decode_row_value(&encoded_value).unwrap()), row);
         let mut shared = Vec::new();
         put_key(&mut shared, key);
-        prop_assert_eq!(&encoded_key[..decoded_key.key_bytes], &shared[..]);
+        prop_assert_eq!(&encoded_key[..decoded_key.shared_bytes], &shared[..]);
         for end in 0..encoded_key.len() {
             prop_assert!(decode_row_key(&encoded_key[..end]).is_err());
         }

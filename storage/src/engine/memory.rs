@@ -40,7 +40,7 @@ struct Hang {
 struct Disk {
     families: [Entries; Family::ALL.len()],
     /// Undo log: the entries replaced by each batch since the last sync, oldest batch first.
-    unsynced: Vec<Vec<Replaced>>,
+    unsynced: Vec<Vec<ReplacedEntry>>,
     writes: u64,
     syncs: u64,
     /// Number of rows that walks have visited or stepped over.
@@ -55,7 +55,7 @@ struct Disk {
 
 /// An item of the undo log: the value that `key` had before a write, or `None` if it did not exist.
 #[derive(Debug)]
-struct Replaced {
+struct ReplacedEntry {
     family: Family,
     key: Vec<u8>,
     value: Option<Vec<u8>>,
@@ -221,7 +221,7 @@ impl Engine for MemoryEngine {
         for operation in decoded {
             let value =
                 disk.put(operation.family, operation.key.to_vec(), operation.value.map(<[u8]>::to_vec));
-            replaced.push(Replaced { family: operation.family, key: operation.key.to_vec(), value });
+            replaced.push(ReplacedEntry { family: operation.family, key: operation.key.to_vec(), value });
         }
         disk.writes += 1;
         if sync {
@@ -233,7 +233,12 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<WalkResult, StorageError> {
+    fn walk_key(
+        &self,
+        key_prefix: &[u8],
+        tier: Tier,
+        visit: &mut Visit<'_>,
+    ) -> Result<WalkResult, StorageError> {
         if tier == Tier::Disk {
             self.disk.wait_while_hanging();
         }
@@ -242,7 +247,7 @@ impl Engine for MemoryEngine {
             return Ok(WalkResult::Incomplete);
         }
         let mut cursor = MapCursor::new(&disk, Family::Rows);
-        walk(&mut cursor, key, |entry_key| entry_key.starts_with(key), visit)?;
+        walk(&mut cursor, key_prefix, |entry_key| entry_key.starts_with(key_prefix), visit)?;
         Ok(WalkResult::Done)
     }
 

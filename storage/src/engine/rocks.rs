@@ -210,10 +210,10 @@ impl RocksEngine {
     fn walk_prefix(
         &self,
         iterator: &mut DBRawIterator<'_>,
-        key: &[u8],
+        key_prefix: &[u8],
         visit: &mut Visit<'_>,
     ) -> Result<WalkResult, StorageError> {
-        walk(&mut RocksCursor(iterator), key, |entry_key| entry_key.starts_with(key), visit)?;
+        walk(&mut RocksCursor(iterator), key_prefix, |entry_key| entry_key.starts_with(key_prefix), visit)?;
         match iterator.status() {
             Ok(()) => Ok(WalkResult::Done),
             Err(error) if error.kind() == ErrorKind::Incomplete => Ok(WalkResult::Incomplete),
@@ -254,9 +254,14 @@ impl Engine for RocksEngine {
         self.limit_memtables(&*self.database()?, tuning::FLUSHES_WAITING_MAX - 1)
     }
 
-    fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<WalkResult, StorageError> {
+    fn walk_key(
+        &self,
+        key_prefix: &[u8],
+        tier: Tier,
+        visit: &mut Visit<'_>,
+    ) -> Result<WalkResult, StorageError> {
         let db = self.database()?;
-        let mut walk = |iterator: &mut DBRawIterator<'_>| self.walk_prefix(iterator, key, visit);
+        let mut walk = |iterator: &mut DBRawIterator<'_>| self.walk_prefix(iterator, key_prefix, visit);
         match tier {
             Tier::Memory => self.memory_iterators.with(&db, walk),
             Tier::Disk => self.disk_iterators.with(&db, walk),

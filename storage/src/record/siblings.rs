@@ -237,7 +237,7 @@ impl Record {
         cell.base < base
             || self.all_sibling_cells().any(|own| {
                 own.actor == cell.actor && own.version >= cell.version
-                    || own.base == base && cell.base == base && dominates(&own, cell)
+                    || own.base == base && cell.base == base && supersedes(&own, cell)
             })
     }
 
@@ -268,13 +268,13 @@ impl Record {
         if !self.has_sibling_cells() {
             return Some(0);
         }
-        let at = self.siblings_at();
+        let at = self.siblings_offset();
         let bytes: [u8; 4] = self.head().get(at..at + 4)?.try_into().ok()?;
         usize::try_from(u32::from_le_bytes(bytes)).ok()?.checked_add(4)
     }
 
     fn sibling_block(&self) -> Option<&[u8]> {
-        let (at, bytes) = (self.siblings_at(), self.sibling_bytes()?);
+        let (at, bytes) = (self.siblings_offset(), self.sibling_bytes()?);
         self.head().get(at..at.checked_add(bytes)?)
     }
 }
@@ -310,7 +310,7 @@ pub(super) fn retained_cells<'b>(
     }
     let is_superseded = |cell: &SiblingCell<'_>| {
         let mut others = cells.iter().filter(|other| other.actor != cell.actor && other.base == base);
-        cell.base == base && others.any(|other| dominates(other, cell))
+        cell.base == base && others.any(|other| supersedes(other, cell))
     };
     let mut retained_cells: Vec<SiblingCell<'b>> =
         cells.iter().filter(|cell| !is_superseded(cell)).copied().collect();
@@ -340,7 +340,7 @@ pub(super) fn put_cells(out: &mut Vec<u8>, cells: &[SiblingCell<'_>]) {
 /// Whether `other` supersedes `cell`, which has the same base. If their versions are equal, the actor IDs
 /// break the tie. Equal versions are possible because a node that has lost its disk has also lost the
 /// persisted upper bound of its clock, and might assign a version again under its new actor ID.
-fn dominates(other: &SiblingCell<'_>, cell: &SiblingCell<'_>) -> bool {
+fn supersedes(other: &SiblingCell<'_>, cell: &SiblingCell<'_>) -> bool {
     let is_newer = (other.version, other.actor) >= (cell.version, cell.actor);
     is_newer && decoded(other).descends_from(&decoded(cell))
 }

@@ -12,7 +12,7 @@ fn version(hlc: u64) -> Version {
     Version { hlc: Hlc(hlc), node: 7 }
 }
 
-fn counter(actor: u64, hlc: u64, base: Version, sum: i64) -> Row<'static> {
+fn counter_row(actor: u64, hlc: u64, base: Version, sum: i64) -> Row<'static> {
     Row {
         key: KeyRef::new(0, b"k"),
         cell: Cell::Counter { actor },
@@ -44,7 +44,7 @@ fn a_record_preserves_the_string_encoding() {
         assert_eq!(Record::decode(record.encoded()), Ok(record.clone()));
         assert_eq!((record.encoding(NOW), record.encoding(UnixMillis(2_000))), (encoding, None));
         assert_eq!(record.rows(key).collect::<Vec<_>>(), [row(encoding)]);
-        let incremented = record.merge(&Record::from_row(&counter(1, 6, version(5), 3)));
+        let incremented = record.merge(&Record::from_row(&counter_row(1, 6, version(5), 3)));
         assert_eq!((incremented.view(NOW), incremented.encoding(NOW)), (Some(ValueView::Integer(20)), None));
     }
 }
@@ -79,7 +79,7 @@ fn a_swept_row_is_invisible_and_loses_merges_to_its_unswept_form() {
     let later = Record::from_register(version(6), None, None);
     assert_eq!([unswept.merge(&later), later.merge(&swept)], [later.clone(), later.clone()]);
     // Counters based on the register expired with it.
-    let incremented = swept.merge(&Record::from_row(&counter(1, 6, version(5), 3)));
+    let incremented = swept.merge(&Record::from_row(&counter_row(1, 6, version(5), 3)));
     assert_eq!([1_999, 2_000].map(|now| incremented.view(UnixMillis(now))), [None, None]);
     assert!(!later.register().unwrap().is_swept());
 }
@@ -88,8 +88,8 @@ fn a_swept_row_is_invisible_and_loses_merges_to_its_unswept_form() {
 fn counters_of_two_actors_add_up_on_their_base_only() {
     let base = Record::from_register(version(5), None, Some(b"10"));
     let record = base
-        .merge(&Record::from_row(&counter(1, 6, version(5), 3)))
-        .merge(&Record::from_row(&counter(2, 6, version(5), 4)));
+        .merge(&Record::from_row(&counter_row(1, 6, version(5), 3)))
+        .merge(&Record::from_row(&counter_row(2, 6, version(5), 4)));
     assert_eq!(record.view(NOW), Some(ValueView::Integer(17)));
     let reset = record.merge(&Record::from_register(version(9), None, Some(b"1")));
     assert_eq!(reset.view(NOW), Some(ValueView::Bytes(b"1")));
@@ -97,7 +97,7 @@ fn counters_of_two_actors_add_up_on_their_base_only() {
 
 #[test]
 fn a_counter_without_a_register_exists_until_a_tombstone_deletes_it() {
-    let record = Record::from_row(&counter(1, 6, Version::ZERO, 3));
+    let record = Record::from_row(&counter_row(1, 6, Version::ZERO, 3));
     assert_eq!(record.view(NOW), Some(ValueView::Integer(3)));
     let deleted = record.merge(&Record::from_register(version(7), None, None));
     assert_eq!(deleted.view(NOW), None);
@@ -116,7 +116,7 @@ fn a_flush_version_hides_older_rows_and_keeps_newer_ones() {
 fn missing_rows_are_exactly_the_newer_ones() {
     let key = KeyRef::new(0, b"k");
     let old = Record::from_register(version(5), None, Some(b"v"));
-    let new = Record::from_register(version(6), None, Some(b"w")).merge(&Record::from_row(&counter(
+    let new = Record::from_register(version(6), None, Some(b"w")).merge(&Record::from_row(&counter_row(
         1,
         6,
         version(6),
@@ -131,28 +131,30 @@ fn missing_rows_are_exactly_the_newer_ones() {
 fn superseded_counters_affect_neither_digests_nor_repairs() {
     let key = KeyRef::new(0, b"k");
     let register = Record::from_register(version(5), None, Some(b"v"));
-    let with_superseded = register.merge(&Record::from_row(&counter(1, 4, version(3), 3)));
+    let with_superseded = register.merge(&Record::from_row(&counter_row(1, 4, version(3), 3)));
     assert_eq!(with_superseded.digest(), register.digest());
     assert_eq!(with_superseded.rows_missing_in(&register, key).count(), 0);
-    let ahead = register.merge(&Record::from_row(&counter(1, 7, version(6), 3)));
-    assert_ne!(ahead.digest(), register.digest(), "the register of the newer base may still arrive");
-    assert_eq!(ahead.rows_missing_in(&register, key).count(), 1);
+    let with_newer_base = register.merge(&Record::from_row(&counter_row(1, 7, version(6), 3)));
+    assert_ne!(
+        with_newer_base.digest(),
+        register.digest(),
+        "the register of the newer base may still arrive"
+    );
+    assert_eq!(with_newer_base.rows_missing_in(&register, key).count(), 1);
 }
 
 #[test]
 fn decoding_rejects_corrupt_records_without_panicking() {
-    let record = Record::from_register(version(5), None, Some(b"value")).merge(&Record::from_row(&counter(
-        1,
-        6,
-        version(5),
-        3,
-    )));
+    let record = Record::from_register(version(5), None, Some(b"value"))
+        .merge(&Record::from_row(&counter_row(1, 6, version(5), 3)));
     let good = record.encoded();
     for end in 1..66 {
         assert_eq!(Record::decode(&good[..end]), Err(MalformedRecord), "cut at {end}");
     }
-    let [text, both] = [1 << ENCODING_SHIFT, 3 << ENCODING_SHIFT];
-    for flags in [0xff, TOMBSTONE, EXPIRY, REGISTER | TOMBSTONE | EXPIRY, REGISTER | both, text] {
+    let [text_encoding, invalid_encoding] = [1 << ENCODING_SHIFT, 3 << ENCODING_SHIFT];
+    for flags in
+        [0xff, TOMBSTONE, EXPIRY, REGISTER | TOMBSTONE | EXPIRY, REGISTER | invalid_encoding, text_encoding]
+    {
         let mut bad = good.to_vec();
         bad[0] = flags;
         assert_eq!(Record::decode(&bad), Err(MalformedRecord), "flags {flags}");
@@ -173,7 +175,13 @@ fn integers_parse_as_in_redis() {
 
 /// A row of the sibling cell of `actor`, for a write of `value`. `seen` is the write's causal context, as
 /// pairs of actor and event.
-fn siblings(actor: u64, hlc: u64, base: Version, seen: &[(u64, u64)], value: &'static [u8]) -> Row<'static> {
+fn sibling_row(
+    actor: u64,
+    hlc: u64,
+    base: Version,
+    seen: &[(u64, u64)],
+    value: &'static [u8],
+) -> Row<'static> {
     let mut set = SiblingSet::default();
     let mut context = VersionVector::default();
     seen.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
@@ -199,19 +207,19 @@ fn from_rows(rows: &[Row<'_>]) -> Record {
 fn a_record_drops_redundant_sibling_cells() {
     let base = version(5);
     let register = Record::from_register(base, None, Some(b"plain"));
-    let [first, second] = [siblings(1, 6, base, &[], b"a"), siblings(2, 7, base, &[], b"b")];
+    let [first, second] = [sibling_row(1, 6, base, &[], b"a"), sibling_row(2, 7, base, &[], b"b")];
     let concurrent = register.merge(&from_rows(&[first, second]));
     assert_eq!(concurrent.sibling_cells().count(), 2);
     assert_eq!(concurrent.siblings(NOW).len(), 3);
-    let both = siblings(2, 8, base, &[(PLAIN, 5), (1, 6), (2, 7)], b"both");
-    let merged = concurrent.merge(&Record::from_row(&both));
+    let resolving_write = sibling_row(2, 8, base, &[(PLAIN, 5), (1, 6), (2, 7)], b"both");
+    let merged = concurrent.merge(&Record::from_row(&resolving_write));
     assert_eq!(merged.sibling_cells().count(), 1);
     assert_eq!(merged.view(NOW), Some(ValueView::Bytes(b"both")));
     let key = KeyRef::new(0, b"k");
-    assert!(merged.covers(&first) && !concurrent.covers(&both));
+    assert!(merged.covers(&first) && !concurrent.covers(&resolving_write));
     assert_eq!(concurrent.rows_missing_in(&merged, key).count(), 0);
-    assert_eq!(merged.rows_missing_in(&concurrent, key).collect::<Vec<_>>(), [both]);
-    assert_eq!(merged.digest(), register.merge(&Record::from_row(&both)).digest());
+    assert_eq!(merged.rows_missing_in(&concurrent, key).collect::<Vec<_>>(), [resolving_write]);
+    assert_eq!(merged.digest(), register.merge(&Record::from_row(&resolving_write)).digest());
     let replaced = merged.merge(&Record::from_register(version(9), None, None));
     assert!(replaced.is_register_only() && replaced.view(NOW).is_none());
     assert_eq!(
@@ -232,7 +240,7 @@ fn the_newer_of_two_equivalent_sibling_cells_wins_on_every_replica() {
         let mut bytes = Vec::new();
         set.encode(&mut bytes);
         let body = Body::Siblings { base: Version::ZERO, set: Vec::leak(bytes) };
-        Row { body, ..siblings(actor, hlc, Version::ZERO, &[], b"") }
+        Row { body, ..sibling_row(actor, hlc, Version::ZERO, &[], b"") }
     };
     let [older, newer] =
         [Record::from_row(&row_without_values(2, 6)), Record::from_row(&row_without_values(1, 7))];
@@ -248,7 +256,7 @@ fn the_newer_of_two_equivalent_sibling_cells_wins_on_every_replica() {
 }
 
 #[test]
-fn the_newest_sibling_is_the_plain_view_until_it_expires() {
+fn the_newest_sibling_is_the_visible_value_until_it_expires() {
     let mut set = SiblingSet::default();
     set.put(Sibling::new(Dot { event: 8, actor: 1 }, Some(NOW), b"gone"));
     set.put(Sibling::new(Dot { event: 7, actor: 2 }, Some(UnixMillis(9_000)), b"later"));
@@ -256,7 +264,7 @@ fn the_newest_sibling_is_the_plain_view_until_it_expires() {
     let mut bytes = Vec::new();
     set.encode(&mut bytes);
     let body = Body::Siblings { base: Version::ZERO, set: &bytes };
-    let row = Row { body, ..siblings(1, 8, Version::ZERO, &[], b"") };
+    let row = Row { body, ..sibling_row(1, 8, Version::ZERO, &[], b"") };
     let record = Record::from_row(&row);
     assert_eq!(record.view(NOW), Some(ValueView::Bytes(b"later")));
     assert_eq!(record.expiry(NOW), Some(UnixMillis(9_000)));
@@ -266,22 +274,22 @@ fn the_newest_sibling_is_the_plain_view_until_it_expires() {
 
 #[test]
 fn a_counter_appears_as_the_sibling_without_a_context() {
-    let incremented = Record::from_row(&counter(1, 6, Version::ZERO, 3));
-    let written = siblings(2, 7, Version::ZERO, &[], b"text");
+    let incremented = Record::from_row(&counter_row(1, 6, Version::ZERO, 3));
+    let written = sibling_row(2, 7, Version::ZERO, &[], b"text");
     let record = incremented.merge(&Record::from_row(&written));
     let values: Vec<ValueView<'_>> = record.siblings(NOW).iter().map(|sibling| sibling.value).collect();
     assert_eq!(values, [ValueView::Bytes(b"text"), ValueView::Integer(3)]);
     assert_eq!(record.sibling_state().seen().of(PLAIN), 6);
-    let replaced = siblings(2, 8, Version::ZERO, &[(PLAIN, 6), (2, 7)], b"new");
+    let replaced = sibling_row(2, 8, Version::ZERO, &[(PLAIN, 6), (2, 7)], b"new");
     let record = record.merge(&Record::from_row(&replaced));
     assert_eq!(record.siblings(NOW).len(), 1);
-    let incremented_again = record.merge(&Record::from_row(&counter(1, 9, Version::ZERO, 4)));
+    let incremented_again = record.merge(&Record::from_row(&counter_row(1, 9, Version::ZERO, 4)));
     assert_eq!(incremented_again.siblings(NOW).len(), 2, "a later increment is a sibling again");
 }
 
 #[test]
 fn corrupt_sibling_cells_are_rejected_without_panicking() {
-    let rows = [siblings(1, 6, version(5), &[], b"a"), siblings(2, 7, version(5), &[], b"bc")];
+    let rows = [sibling_row(1, 6, version(5), &[], b"a"), sibling_row(2, 7, version(5), &[], b"bc")];
     let record = from_rows(&rows).merge(&Record::from_register(version(5), None, Some(b"value")));
     let good = record.encoded();
     assert_eq!(Record::decode(good), Ok(record.clone()));

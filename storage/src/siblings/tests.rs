@@ -71,7 +71,7 @@ struct World {
     /// The numbers of the deletions. A deletion is a write in the model, but has no value in any sibling set.
     deletions: BTreeSet<u64>,
     /// The number of the next write, which is also the value that it writes.
-    next: u64,
+    next_write: u64,
 }
 
 impl World {
@@ -82,7 +82,7 @@ impl World {
             actors: (1..=REPLICAS as u64).collect(),
             contexts: vec![Default::default(); CLIENTS],
             deletions: BTreeSet::new(),
-            next: 1,
+            next_write: 1,
         }
     }
 
@@ -98,14 +98,14 @@ impl World {
                 let event = self.event(replica, &seen);
                 let set = &mut self.sets[replica];
                 set.discard(&seen);
-                let value: &'static [u8] = Box::leak(Box::new(self.next.to_be_bytes()));
+                let value: &'static [u8] = Box::leak(Box::new(self.next_write.to_be_bytes()));
                 set.put(Sibling::new(Dot { event, actor: self.actors[replica] }, None, value));
                 self.write(replica, replaced);
             }
             Step::Delete { client, replica } => {
                 let (seen, replaced) = self.contexts[client].clone();
                 self.sets[replica].discard(&seen);
-                self.deletions.insert(self.next);
+                self.deletions.insert(self.next_write);
                 self.write(replica, replaced);
             }
             Step::Sync { from, to } => {
@@ -124,13 +124,13 @@ impl World {
     /// The event number for the next write at `replica`. Like real timestamps, the numbers have gaps, and
     /// come from clocks that differ between replicas.
     fn event(&self, replica: usize, context: &VersionVector) -> u64 {
-        let hlc = self.next * 3 % 50 + replica as u64 * 7;
+        let hlc = self.next_write * 3 % 50 + replica as u64 * 7;
         hlc.max(1 + self.sets[replica].seen().newest().max(context.newest()))
     }
 
     fn write(&mut self, replica: usize, replaced: BTreeSet<u64>) {
-        self.histories[replica].0.insert(self.next, replaced);
-        self.next += 1;
+        self.histories[replica].0.insert(self.next_write, replaced);
+        self.next_write += 1;
     }
 
     fn check_against_model(&self) {

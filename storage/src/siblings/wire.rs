@@ -24,7 +24,7 @@ use super::{
 
 const FORMAT: u8 = 1;
 const FORMAT_SWEPT: u8 = 2;
-const ENTRY_BYTES: usize = 16;
+const VECTOR_ENTRY_BYTES: usize = 16;
 
 impl VersionVector {
     /// Appends the encoded form. Actors beyond [`ACTORS_MAX`] are omitted, so the vector then covers fewer
@@ -42,7 +42,7 @@ impl VersionVector {
     /// bytes.
     pub fn decode(bytes: &[u8]) -> Result<(VersionVector, &[u8]), MalformedSiblings> {
         let (count, rest) = take_count(bytes, ACTORS_MAX)?;
-        let (entries, rest) = rest.split_at_checked(count * ENTRY_BYTES).ok_or(MalformedSiblings)?;
+        let (entries, rest) = rest.split_at_checked(count * VECTOR_ENTRY_BYTES).ok_or(MalformedSiblings)?;
         let (words, _) = entries.as_chunks::<8>();
         let (pairs, _) = words.as_chunks::<2>();
         let pairs =

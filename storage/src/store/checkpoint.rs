@@ -33,7 +33,7 @@ impl Checkpoint {
         let options = crate::StoreOptions {
             block_cache_bytes: 16 << 20,
             row_cache_bytes: 0,
-            open_tables_max: 64,
+            open_sst_files_max: 64,
             ..crate::StoreOptions::new(dir)
         };
         let flush_versions = crate::flush_version::FlushVersions::default();

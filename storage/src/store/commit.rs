@@ -153,12 +153,12 @@ impl Store {
         let _in_flight = pending_marks.confirm_written();
         self.commits.fetch_add(1, Ordering::Relaxed);
         self.rows_committed.fetch_add(batch.len() as u64, Ordering::Relaxed);
-        self.finish(batch);
+        self.apply_to_memory(batch);
         Ok(())
     }
 
     /// Applies the written rows of `batch` to the row cache and the key counts.
-    fn finish(&self, batch: &mut Batch) {
+    fn apply_to_memory(&self, batch: &mut Batch) {
         self.newest.fetch_max(batch.newest().0, Ordering::SeqCst);
         let visibility = self.visibility();
         let mut transitions = Vec::new();

@@ -21,10 +21,10 @@ use crate::visibility::Visibility;
 
 /// Maximum number of keys in uncounted slots that [`Store::count_keys`] scans. The counts of the remaining
 /// uncounted slots are extrapolated.
-const UNCOUNTED_KEYS_MAX: usize = 1 << 20;
+const UNCOUNTED_SCAN_KEYS_MAX: usize = 1 << 20;
 /// Maximum number of keys in inexact slots that [`Store::count_keys`] recounts: less than a millisecond of
 /// work. Other slots keep their estimates until [`Store::recount_step`] reaches them.
-const INEXACT_KEYS_MAX: usize = 1_024;
+const INEXACT_SCAN_KEYS_MAX: usize = 1_024;
 /// Seeking to the start of a range of slots takes about as long as scanning this many keys.
 const SEEK_COST_KEYS: usize = 64;
 
@@ -34,8 +34,8 @@ impl Store {
     /// briefly. May block: after a restart, it may first have to scan the keys.
     pub fn count_keys(&self, slots: &SlotSet, now: UnixMillis) -> Result<Vec<KeyCount>, StorageError> {
         let (uncounted, inexact) = self.key_counts.slots_to_recount(slots, now);
-        self.recount(&uncounted, now, UNCOUNTED_KEYS_MAX, true)?;
-        self.recount(&inexact, now, INEXACT_KEYS_MAX, false)?;
+        self.recount(&uncounted, now, UNCOUNTED_SCAN_KEYS_MAX, true)?;
+        self.recount(&inexact, now, INEXACT_SCAN_KEYS_MAX, false)?;
         self.incomplete.check(slots.iter())?;
         Ok(self.key_counts.count(slots, now))
     }

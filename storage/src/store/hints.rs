@@ -66,7 +66,7 @@ impl Store {
                     removed.push((target, hint.clone()));
                 }
             }
-            self.write_removal(&mut batch)?;
+            self.write_unsynced(&mut batch)?;
             self.hints.record_removed(&removed, false);
             Ok(removed.len())
         })
@@ -99,7 +99,7 @@ impl Store {
                 batch.mark_for_repair(hint.key().slot(), hint.missed);
                 removed.push((target, hint));
             }
-            self.write_removal(&mut batch)?;
+            self.write_unsynced(&mut batch)?;
             self.hints.record_removed(&removed, true);
             Ok::<_, StorageError>(())
         })?;
@@ -148,7 +148,7 @@ impl Store {
         let mut batch = Batch::default();
         marks.iter().for_each(|(slot, hlc)| batch.mark_for_repair(*slot, *hlc));
         let _hint_guard = self.hints.commit_guard();
-        self.write_removal(&mut batch)?;
+        self.write_unsynced(&mut batch)?;
         self.hints.record_repair_marks(batch.repair_marks());
         Ok(())
     }
@@ -175,10 +175,10 @@ impl Store {
                 incomplete.remove(slot);
             }
             if incomplete == *current {
-                return self.write_removal(&mut batch);
+                return self.write_unsynced(&mut batch);
             }
             incomplete::put(&incomplete, &mut batch);
-            self.write_removal(&mut batch)?;
+            self.write_unsynced(&mut batch)?;
             self.incomplete.install(incomplete);
             Ok(())
         })
@@ -196,7 +196,7 @@ impl Store {
         };
         let removed = self.remove_rows(key, HANDOFF_ATTEMPTS_MAX, find, |batch| {
             let pending_marks = self.tree.begin(batch);
-            self.write_removal(batch)?;
+            self.write_unsynced(batch)?;
             let _in_flight = pending_marks.confirm_written();
             self.key_counts
                 .apply(&[(key.slot(), key.db, ExpiryTransition::UNKNOWN)], &self.flush_versions.all());
@@ -252,7 +252,7 @@ impl Store {
 
     /// Writes `batch`, which typically holds deletions, without syncing. If a crash undoes a deletion, the
     /// task that requested it finds the entry again and repeats the deletion.
-    pub(super) fn write_removal(&self, batch: &mut Batch) -> Result<(), StorageError> {
+    pub(super) fn write_unsynced(&self, batch: &mut Batch) -> Result<(), StorageError> {
         if batch.is_empty() {
             return Ok(());
         }
@@ -274,7 +274,7 @@ pub(super) fn delete_rows(
     engine.walk_key(&start, Tier::Disk, &mut |row_key, value| {
         let decoded_key = decode_row_key(row_key)?;
         let row = assemble_row(key, &decoded_key, &decode_row_value(value)?);
-        if decoded_key.key_bytes == start.len() && should_delete(&row) {
+        if decoded_key.shared_bytes == start.len() && should_delete(&row) {
             rows += 1;
             batch.delete(Family::Rows, row_key);
             if let Some(at) = row.due_at() {

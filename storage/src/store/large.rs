@@ -8,7 +8,7 @@ use parking_lot::MutexGuard;
 
 use super::Store;
 use crate::cache::Lookup;
-use crate::elements::{BucketDiff, BucketDigests, BucketDigestsBuilder, ELEMENT_BYTES, ElementId};
+use crate::elements::{BucketDiff, BucketDigests, BucketDigestsBuilder, ELEMENT_OVERHEAD_BYTES, ElementId};
 use crate::engine::Tier;
 use crate::error::StorageError;
 use crate::key::KeyRef;
@@ -177,5 +177,5 @@ impl Store {
 
 /// Approximate memory size of an element row.
 fn row_bytes(content: Option<&[u8]>) -> usize {
-    content.map_or(ELEMENT_BYTES / 2, |content| ELEMENT_BYTES + content.len())
+    content.map_or(ELEMENT_OVERHEAD_BYTES / 2, |content| ELEMENT_OVERHEAD_BYTES + content.len())
 }

@@ -160,7 +160,7 @@ impl Store {
                     Ok(())
                 };
                 let removed =
-                    self.remove_rows(key, PASS_ATTEMPTS_MAX, find, |batch| self.write_removal(batch))?;
+                    self.remove_rows(key, PASS_ATTEMPTS_MAX, find, |batch| self.write_unsynced(batch))?;
                 step.busy += usize::from(removed.is_none());
                 if removed != Some(true) {
                     break;
@@ -186,7 +186,7 @@ impl Store {
             matches!(row.cell, Cell::Element { .. }) && row.version <= base && budget.next().is_some()
         };
         let find = |batch: &mut Batch| delete_rows(self.engine.as_ref(), key, batch, should_delete).map(drop);
-        self.remove_rows(key, PASS_ATTEMPTS_MAX, find, |batch| self.write_removal(batch)).map(drop)
+        self.remove_rows(key, PASS_ATTEMPTS_MAX, find, |batch| self.write_unsynced(batch)).map(drop)
     }
 
     /// Adds to `batch` the deletion of the rows of `key` that are dead or superseded at `watermark`. Must not
@@ -205,7 +205,7 @@ impl Store {
             // resurrected.
             let is_older = matches!(row.cell, Cell::Element { .. }) && last_deleted == Some(row.cell);
             let should_delete = is_older
-                || deleted < BATCH_ROWS_MAX && row.version.hlc <= watermark && is_superseded(row, &record);
+                || deleted < BATCH_ROWS_MAX && row.version.hlc <= watermark && is_obsolete(row, &record);
             (deleted, last_deleted) =
                 (deleted + usize::from(should_delete), should_delete.then_some(row.cell));
             should_delete
@@ -250,7 +250,7 @@ fn has_purgeable(record: &Record, (sibling_cells, elements): (usize, usize), wat
 ///
 /// It is safe to remove a counter or sibling cell although its actor may write it again: that next row gets a
 /// version above any GC watermark, and is derived from the cells that superseded this one.
-fn is_superseded(row: &Row<'_>, record: &Record) -> bool {
+fn is_obsolete(row: &Row<'_>, record: &Record) -> bool {
     match (row.cell, row.body) {
         (Cell::Counter { .. }, Body::Counter { base, .. }) => base < record.base(),
         (Cell::Siblings { actor }, _) => !record.has_sibling_cell_of(actor),

@@ -110,7 +110,7 @@ impl Store {
                 key,
                 Tier::Disk,
                 Strings::All,
-                self.large_elements,
+                self.large_collection_threshold,
                 &self.assembly_lock,
             )?,
         };

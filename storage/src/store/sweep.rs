@@ -131,7 +131,7 @@ impl Store {
             }
         }
         if !batch.is_empty() {
-            self.write_removal(&mut batch)?;
+            self.write_unsynced(&mut batch)?;
         }
         Ok(expired)
     }
@@ -189,7 +189,7 @@ impl Store {
             swept.push(self.sweep_row(entry, now, flush_version, &mut batch)?);
         }
         if !batch.is_empty() {
-            self.write_removal(&mut batch)?;
+            self.write_unsynced(&mut batch)?;
         }
         Ok(swept)
     }

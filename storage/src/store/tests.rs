@@ -67,7 +67,7 @@ fn failed_fsync_of_a_commit_poisons_the_store() {
 /// A regression test for a bug that the simulation found (seed 2489, three nodes). A node's *own cells* are
 /// the counter and sibling cells that only it writes.
 #[test]
-fn own_cells_are_not_accepted_until_a_rejected_row_is_stored() {
+fn a_node_may_not_write_its_own_cells_until_its_rejected_row_is_stored() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     let body = Body::Counter { base: Version::ZERO, sum: 5 };
@@ -288,7 +288,7 @@ fn repair_rows_with_a_long_key_are_committed_in_bounded_batches() {
 }
 
 #[test]
-fn readers_of_a_sparse_string_do_not_leave_it_assembled_in_the_cache() {
+fn the_cache_does_not_keep_the_full_copy_of_a_sparse_string_that_a_reader_builds() {
     let store = Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).unwrap();
     let cell = Cell::Element { id: crate::ElementId::chunk(1_000) };
     let chunk = Row { cell, ..row(b"k", 1, Body::Value(b"\0x")) };

@@ -28,7 +28,7 @@ const STEP_SEGMENTS_MAX: usize = 1_024;
 const STEP_KEYS_MAX: u64 = 100_000;
 /// Maximum number of attempts at a step, which is repeated if a flush version or GC watermark advances during
 /// it.
-const ATTEMPTS_MAX: usize = 3;
+const STEP_ATTEMPTS_MAX: usize = 3;
 
 /// The result of one hashing step, before it is stored.
 struct HashedSegments {
@@ -48,7 +48,7 @@ impl Store {
     pub fn range_digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError> {
         let _salvage_guard = self.salvage_lock.read();
         let _exclusive = self.tree.hashing_lock.lock();
-        for _ in 0..ATTEMPTS_MAX {
+        for _ in 0..STEP_ATTEMPTS_MAX {
             let dirty = self.dirty_segments(ranges);
             if dirty.is_empty() {
                 break;
@@ -107,7 +107,7 @@ impl Store {
         Visibility {
             flush_versions: self.flush_versions.all(),
             gc_watermarks: self.gc_watermarks.all(),
-            large_elements: self.large_elements,
+            large_collection_threshold: self.large_collection_threshold,
         }
     }
 
@@ -140,7 +140,7 @@ impl Store {
                 (segments, keys) = (0, 0);
             }
             segments += mask.count_ones() as usize;
-            keys += self.keys_in(slot, mask);
+            keys += self.estimated_keys_in(slot, mask);
             if let Some(step) = steps.last_mut() {
                 step.push((slot, mask));
             }
@@ -149,7 +149,7 @@ impl Store {
     }
 
     /// Estimated number of keys in the segments `mask` of `slot`.
-    fn keys_in(&self, slot: Slot, mask: SegmentMask) -> u64 {
+    fn estimated_keys_in(&self, slot: Slot, mask: SegmentMask) -> u64 {
         self.tree.root(slot).digest.keys * u64::from(mask.count_ones()) / u64::from(SEGMENTS_PER_SLOT)
     }
 
@@ -167,7 +167,7 @@ impl Store {
             }
             step.push((slot, mask));
             segments += mask.count_ones() as usize;
-            keys += self.keys_in(slot, mask);
+            keys += self.estimated_keys_in(slot, mask);
             if segments >= segments_max || keys >= STEP_KEYS_MAX {
                 break;
             }

@@ -16,10 +16,10 @@ use crate::tree::RangeDigest;
 use crate::tree::marks::{SEGMENTS_PER_SLOT, SegmentMask};
 
 /// Average number of keys per leaf above which a slot's tree gets deeper.
-const LEAF_KEYS: u64 = 64;
+const LEAF_KEYS_MAX: u64 = 64;
 /// Average number of keys per leaf below which the tree gets shallower. It is well below `LEAF_KEYS_MAX`, so
 /// that the depth does not keep changing back and forth.
-const LEAF_KEYS_MIN: u64 = LEAF_KEYS / 4;
+const LEAF_KEYS_MIN: u64 = LEAF_KEYS_MAX / 4;
 /// The maximum depth of a tree. A slot has 2^18 prefixes, and a leaf covers at least one.
 pub(crate) const DEPTH_MAX: u8 = 18;
 
@@ -233,5 +233,5 @@ fn decode_digests(depth: u8, bytes: &[u8]) -> Option<Vec<RangeDigest>> {
 }
 
 fn depth_for(keys: u64) -> u8 {
-    (0..DEPTH_MAX).find(|depth| keys <= LEAF_KEYS << depth).unwrap_or(DEPTH_MAX)
+    (0..DEPTH_MAX).find(|depth| keys <= LEAF_KEYS_MAX << depth).unwrap_or(DEPTH_MAX)
 }

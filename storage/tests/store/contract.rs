@@ -104,8 +104,8 @@ fn databases_are_isolated(disk: &Disk) {
 }
 
 fn counter_cells_merge_with_the_register(disk: &Disk) {
-    for cache in [0, 8 << 20] {
-        let store = disk.open_with(|options| options.row_cache_bytes = cache).unwrap();
+    for cache_bytes in [0, 8 << 20] {
+        let store = disk.open_with(|options| options.row_cache_bytes = cache_bytes).unwrap();
         commit(&store, &[set(b"n", 5, b"10")]);
         commit(&store, &[counter(b"n", 1, 6, version(5, 1), 3)]);
         commit(&store, &[counter(b"n", 2, 7, version(5, 1), 4), counter(b"n", 1, 8, version(5, 1), 5)]);
@@ -139,8 +139,8 @@ fn sibling_values(record: &Record) -> Vec<String> {
 }
 
 fn sibling_cells_merge_and_are_superseded_by_a_newer_register(disk: &Disk) {
-    for (cache, key) in [(0, &b"uncached"[..]), (8 << 20, b"cached")] {
-        let store = disk.open_with(|options| options.row_cache_bytes = cache).unwrap();
+    for (cache_bytes, key) in [(0, &b"uncached"[..]), (8 << 20, b"cached")] {
+        let store = disk.open_with(|options| options.row_cache_bytes = cache_bytes).unwrap();
         let base = version(5, 1);
         commit(&store, &[set(key, 5, b"plain")]);
         commit(&store, &[siblings(key, 1, 6, base, &[], &[(6, b"one")])]);

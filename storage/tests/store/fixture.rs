@@ -19,7 +19,7 @@ fn fixture() -> PathBuf {
 
 /// An encoded patch (a list of element writes) that adds the member `a` to a set. The 16 bytes of text are an
 /// arbitrary element ID.
-const MEMBER: &[u8] = b"\x02sixteen bytes at\x03\x01a";
+const ADD_MEMBER_PATCH: &[u8] = b"\x02sixteen bytes at\x03\x01a";
 
 /// The rows that the fixture holds in SST files. Do not edit their keys or values: they are stored in the
 /// fixture's files, which are checked in.
@@ -32,7 +32,7 @@ fn rows_in_files() -> Vec<Row<'static>> {
         counter(b"number", 1, 9, version(8, 1), 3),
         in_db(9, set(b"plain", 10, b"elsewhere")),
         set(b"flushed", 11, b"under the horizon"),
-        Row { cell: Cell::Patch, ..set(b"members", 15, MEMBER) },
+        Row { cell: Cell::Patch, ..set(b"members", 15, ADD_MEMBER_PATCH) },
     ]
 }
 

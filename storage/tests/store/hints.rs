@@ -211,8 +211,8 @@ fn old_hints_expire_in_bounded_steps_and_leave_repair_marks(disk: &Disk) {
 }
 
 fn deleting_fallback_rows_removes_all_covered_rows_and_no_newer_ones(disk: &Disk) {
-    for cache in [0, 8 << 20] {
-        let store = disk.open_with(|options| options.row_cache_bytes = cache).unwrap();
+    for cache_bytes in [0, 8 << 20] {
+        let store = disk.open_with(|options| options.row_cache_bytes = cache_bytes).unwrap();
         for hlc in 1..20 {
             commit(&store, &[set(b"k", hlc, b"v"), set(b"kk", hlc, b"v")]);
         }
@@ -361,13 +361,13 @@ fn check_concurrent_replay(store: &Store) {
 }
 
 #[test]
-fn no_row_is_lost_between_a_hint_and_its_removal() {
+fn concurrent_writes_and_hint_replay_lose_no_row() {
     check_concurrent_replay(&Disk::memory().open());
 }
 
 #[cfg(feature = "rocksdb")]
 #[test]
-fn no_row_is_lost_between_a_hint_and_its_removal_on_rocksdb() {
+fn concurrent_writes_and_hint_replay_lose_no_row_on_rocksdb() {
     check_concurrent_replay(&Disk::rocks().open());
 }
 

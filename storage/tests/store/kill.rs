@@ -14,8 +14,8 @@ use crate::common::{recomputed, set};
 use gyre_storage::tree::PrefixRange;
 use gyre_storage::{FsyncPolicy, KeyRef, SLOTS, Store, StoreOptions, UnixMillis, ValueView};
 
-const DIR: &str = "GYRE_TEST_KILL_DIR";
-const POLICY: &str = "GYRE_TEST_KILL_POLICY";
+const DIR_VARIABLE: &str = "GYRE_TEST_KILL_DIR";
+const POLICY_VARIABLE: &str = "GYRE_TEST_KILL_POLICY";
 const ROWS_PER_COMMIT: u64 = 8;
 /// The victim exits after this many commits, in case the parent dies first.
 const COMMITS_MAX: u64 = 2_000_000;
@@ -33,8 +33,8 @@ fn key(commit: u64, row: u64) -> Vec<u8> {
 /// Not a real test: the entry point of the child process.
 #[test]
 fn victim() {
-    let Ok(dir) = std::env::var(DIR) else { return };
-    let always = std::env::var(POLICY).is_ok_and(|policy| policy == "always");
+    let Ok(dir) = std::env::var(DIR_VARIABLE) else { return };
+    let always = std::env::var(POLICY_VARIABLE).is_ok_and(|policy| policy == "always");
     let fsync = if always { FsyncPolicy::Always } else { FsyncPolicy::EverySecond };
     let store = Store::open(&options(Path::new(&dir), fsync)).unwrap();
     std::thread::scope(|scope| {
@@ -61,8 +61,8 @@ fn commit_rows(store: &Store) {
 fn kill_after(dir: &Path, policy: &str, commits: u64) -> u64 {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["kill::victim", "--exact", "--nocapture", "--test-threads=1"])
-        .env(DIR, dir)
-        .env(POLICY, policy)
+        .env(DIR_VARIABLE, dir)
+        .env(POLICY_VARIABLE, policy)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()

@@ -13,7 +13,7 @@ use gyre_storage::{
 
 const KEY: &[u8] = b"large";
 /// Collections with more elements than this are large.
-const LARGE: usize = 3;
+const LARGE_THRESHOLD: usize = 3;
 
 contract! {
     a_large_collection_needs_a_projection_or_a_blocking_read,
@@ -24,7 +24,7 @@ contract! {
 }
 
 fn open(disk: &Disk) -> Store {
-    disk.open_with(|options| options.large_elements = LARGE).unwrap()
+    disk.open_with(|options| options.large_collection_threshold = LARGE_THRESHOLD).unwrap()
 }
 
 fn element_id(kind: ElementKind, number: u8) -> ElementId {

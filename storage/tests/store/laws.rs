@@ -11,7 +11,7 @@ const KEYS: [&[u8]; 5] = [b"", b"a", b"aa", b"{a}b", b"\xff"];
 const VALUES: [&[u8]; 4] = [b"", b"1", b"27", b"text"];
 
 /// A time after every expiry.
-const LATE: UnixMillis = UnixMillis(10_000);
+const AFTER_EXPIRY: UnixMillis = UnixMillis(10_000);
 
 /// A random row. Its content is derived from its version, so two rows of a key with equal versions are the
 /// same row. It may be in swept form, as sent by a replica whose expiry sweeper has processed it.
@@ -24,7 +24,7 @@ fn swept(row: Row<'static>) -> Row<'static> {
     match (row.expiry, row.body) {
         (Some(_), _) => Row { body: Body::Tombstone, ..row },
         (None, Body::Siblings { base, set }) => {
-            Row { body: Body::Siblings { base, set: without_expired(set) }, ..row }
+            Row { body: Body::Siblings { base, set: sweep_expiring_values(set) }, ..row }
         }
         _ => row,
     }
@@ -49,7 +49,7 @@ fn unswept_row() -> impl Strategy<Value = Row<'static>> {
 }
 
 /// `set` without the values that have an expiry.
-fn without_expired(set: &[u8]) -> &'static [u8] {
+fn sweep_expiring_values(set: &[u8]) -> &'static [u8] {
     let set = SiblingSet::decode(set).unwrap();
     let mut swept = SiblingSet::default();
     for sibling in set.siblings() {
@@ -85,7 +85,9 @@ type FinalState<'a> = (u8, &'a [u8], Option<u64>, Option<ValueView<'a>>);
 fn final_state(state: &[(u8, Vec<u8>, Record)]) -> Vec<FinalState<'_>> {
     state
         .iter()
-        .map(|(db, key, record)| (*db, &key[..], record.state_digest(Version::ZERO), record.view(LATE)))
+        .map(|(db, key, record)| {
+            (*db, &key[..], record.state_digest(Version::ZERO), record.view(AFTER_EXPIRY))
+        })
         .collect()
 }
 
@@ -93,7 +95,7 @@ fn final_state(state: &[(u8, Vec<u8>, Record)]) -> Vec<FinalState<'_>> {
 fn sweep(store: &Store) {
     let mut pass = Some(SweepPass::default());
     while let Some(from) = pass {
-        pass = store.sweep(from, LATE, 3).unwrap().next;
+        pass = store.sweep(from, AFTER_EXPIRY, 3).unwrap().next;
     }
 }
 
@@ -102,16 +104,18 @@ fn sweep(store: &Store) {
 fn check_reads_match_scan(store: &Store) {
     let state = state(store);
     for db in 0..2 {
-        let live =
-            state.iter().filter(|(key_db, _, record)| *key_db == db && record.view(LATE).is_some()).count();
-        assert_eq!(live_keys(store, db, LATE), live as u64);
+        let live = state
+            .iter()
+            .filter(|(key_db, _, record)| *key_db == db && record.view(AFTER_EXPIRY).is_some())
+            .count();
+        assert_eq!(live_keys(store, db, AFTER_EXPIRY), live as u64);
         for key in KEYS {
             let scanned = state.iter().find(|(d, k, _)| *d == db && k == key).map(|(_, _, record)| record);
             let read = store.read(KeyRef::new(db, key)).unwrap();
             let flush_version = store.flush_version(db);
             let scanned = scanned.cloned().unwrap_or_default().apply_flush_version(flush_version);
             assert_eq!(read.digest(), scanned.digest(), "read {read:?}, scanned {scanned:?}");
-            assert_eq!(read.view(LATE), scanned.view(LATE));
+            assert_eq!(read.view(AFTER_EXPIRY), scanned.view(AFTER_EXPIRY));
         }
     }
 }
@@ -121,9 +125,9 @@ fn check_laws(rows: &[Row<'static>], shuffled: &[Row<'static>], batch_rows: usiz
     let in_order = first.open();
     apply(&in_order, rows, batch_rows);
     let expected = state(&in_order);
-    let commuted = second.open();
-    apply(&commuted, shuffled, batch_rows + 1);
-    assert_eq!(final_state(&state(&commuted)), final_state(&expected), "apply commutes and associates");
+    let reordered = second.open();
+    apply(&reordered, shuffled, batch_rows + 1);
+    assert_eq!(final_state(&state(&reordered)), final_state(&expected), "apply commutes and associates");
     let repeated = third.open();
     apply(&repeated, shuffled, 2);
     sweep(&repeated);
@@ -133,13 +137,13 @@ fn check_laws(rows: &[Row<'static>], shuffled: &[Row<'static>], batch_rows: usiz
         final_state(&expected),
         "apply is idempotent, even across a sweep"
     );
-    for store in [&in_order, &commuted, &repeated] {
+    for store in [&in_order, &reordered, &repeated] {
         check_reads_match_scan(store);
         sweep(store);
-        assert!(store.expired(LATE, 1).unwrap().is_empty());
+        assert!(store.expired(AFTER_EXPIRY, 1).unwrap().is_empty());
     }
     let expected = state(&in_order);
-    for store in [&in_order, &commuted, &repeated] {
+    for store in [&in_order, &reordered, &repeated] {
         assert_eq!(state(store), expected, "after sweeping, all stores are byte-identical");
         check_reads_match_scan(store);
         store.compact().unwrap();

@@ -55,7 +55,7 @@ fn slot(key: &[u8]) -> Slot {
 }
 
 /// Raises the GC watermarks of the slots that contain `keys`.
-fn raise(store: &Store, keys: &[&[u8]], to: GcWatermark) {
+fn raise_watermarks(store: &Store, keys: &[&[u8]], to: GcWatermark) {
     let raised: Vec<_> = keys.iter().map(|key| (slot(key), to)).collect();
     store.raise_gc_watermarks(&raised).unwrap();
 }
@@ -79,15 +79,15 @@ fn gc_phases_first_hide_a_dead_key_and_then_remove_it(disk: &Disk) {
     commit(&store, &[set(b"k", ms(5), b"v"), delete(b"k", ms(6)), set(b"other", ms(1), b"w")]);
     assert_eq!(read(&store, b"k").base(), version(ms(6), 1));
     assert_eq!(purge(&store, b"k"), PurgeStep::default(), "without a GC watermark, no key is scanned");
-    raise(&store, &[b"k"], watermark(6, 0, 0));
+    raise_watermarks(&store, &[b"k"], watermark(6, 0, 0));
     let purge_marker = read(&store, b"k");
     assert!(purge_marker.is_purge_marker() && purge_marker.rows(KeyRef::new(0, b"k")).next().is_none());
     assert_eq!(purge_marker.digest(), Record::ABSENT.digest());
     assert!(purge_marker.register().unwrap().is_expired(UnixMillis(0)), "a purge marker counts as expired");
-    raise(&store, &[b"k"], watermark(6, 6, 0));
+    raise_watermarks(&store, &[b"k"], watermark(6, 6, 0));
     assert!(read(&store, b"k").is_absent(), "an increment treats the key as new");
     assert_eq!(purge(&store, b"k").rows, 0);
-    raise(&store, &[b"k"], watermark(6, 6, 6));
+    raise_watermarks(&store, &[b"k"], watermark(6, 6, 6));
     assert_eq!(keys_on_disk(&store), 2);
     let step = purge(&store, b"k");
     assert_eq!((step.keys, step.rows, step.busy, step.next), (1, 2, 0, None));
@@ -103,9 +103,9 @@ fn gc_phases_first_hide_a_dead_key_and_then_remove_it(disk: &Disk) {
 fn gc_watermarks_are_durable_monotonic_and_ordered_by_phase(disk: &Disk) {
     let store = disk.open();
     let current_watermark = |store: &Store| store.gc_watermark(slot(b"k"));
-    raise(&store, &[b"k"], watermark(5, 9, 7));
+    raise_watermarks(&store, &[b"k"], watermark(5, 9, 7));
     assert_eq!(current_watermark(&store), watermark(5, 5, 5));
-    raise(&store, &[b"k"], watermark(8, 3, 1));
+    raise_watermarks(&store, &[b"k"], watermark(8, 3, 1));
     assert_eq!(current_watermark(&store), watermark(8, 5, 5));
     assert_eq!(store.gc_watermark(slot(b"other")), GcWatermark::default());
     store.raise_gc_watermarks(&[(gyre_storage::SLOTS, watermark(1, 1, 1))]).unwrap();
@@ -135,7 +135,7 @@ fn live_keys_and_newer_rows_are_not_purged(disk: &Disk) {
     );
     commit(&store, &[expiring(b"expired", ms(1), b"v", 20)]);
     let before = keys.map(|key| read(&store, key));
-    raise(&store, &keys, watermark(20, 20, 20));
+    raise_watermarks(&store, &keys, watermark(20, 20, 20));
     for (key, before) in keys.iter().zip(&before).take(5) {
         assert_eq!(&read(&store, key), before, "{}", String::from_utf8_lossy(key));
         assert_eq!(purge(&store, key).rows, 0);
@@ -154,7 +154,7 @@ fn all_rows_of_a_dead_key_are_purged_together(disk: &Disk) {
         &[counter(b"k", 7, ms(4), version(ms(2), 1), 9), counter(b"k", 8, ms(5), version(ms(3), 1), 9)],
     );
     commit(&store, &[delete(b"k", ms(6))]);
-    raise(&store, &[b"k"], watermark(9, 9, 9));
+    raise_watermarks(&store, &[b"k"], watermark(9, 9, 9));
     let step = purge(&store, b"k");
     assert_eq!((step.keys, step.rows), (1, 6), "3 values, 2 counter cells and the tombstone are removed");
     assert_eq!(keys_on_disk(&store), 0);
@@ -170,7 +170,7 @@ fn a_new_counter_on_a_dead_key_survives_the_purge(disk: &Disk) {
             store,
             &[set(b"n", ms(1), b"100"), counter(b"n", 1, ms(2), Version::ZERO, 50), delete(b"n", ms(3))],
         );
-        raise(store, &[b"n"], watermark(5, 5, 5));
+        raise_watermarks(store, &[b"n"], watermark(5, 5, 5));
     }
     purge(&purged, b"n");
     for store in [&purged, &unpurged] {
@@ -193,13 +193,13 @@ fn a_new_counter_on_a_dead_key_survives_the_purge(disk: &Disk) {
 fn a_new_counter_on_a_dead_key_is_scanned_and_counted(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[delete(b"n", ms(3))]);
-    raise(&store, &[b"n"], watermark(5, 5, 0));
+    raise_watermarks(&store, &[b"n"], watermark(5, 5, 0));
     commit(&store, &[counter(b"n", 2, ms(8), Version::ZERO, 7)]);
     for _ in 0..2 {
         let found = store.live_keys(0, 0, PREFIX_END, 9, 1_000, UnixMillis(0)).unwrap().keys;
         assert_eq!((found.len(), found[0].digest), (1, read(&store, b"n").digest()));
         assert_eq!(store.count_keys(&SlotSet::all(), UnixMillis(0)).unwrap()[0].keys, 1);
-        raise(&store, &[b"n"], watermark(5, 5, 5));
+        raise_watermarks(&store, &[b"n"], watermark(5, 5, 5));
         purge(&store, b"n");
     }
 }
@@ -210,7 +210,7 @@ fn a_counter_based_on_a_flush_version_survives_the_purge_of_older_rows(disk: &Di
     store.set_flush_versions(&[version(ms(3), 1)]).unwrap();
     for key in [b"deleted", b"expired"] {
         commit(&store, &[counter(key, 1, ms(4), version(ms(3), 1), 7)]);
-        raise(&store, &[key], watermark(9, 9, 9));
+        raise_watermarks(&store, &[key], watermark(9, 9, 9));
         purge(&store, key);
         assert_eq!(read(&store, key).view(UnixMillis(9)), Some(ValueView::Integer(7)));
     }
@@ -220,7 +220,7 @@ fn superseded_counter_cells_of_live_keys_are_purged(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[counter(b"n", 1, ms(1), Version::ZERO, 5), counter(b"n", 2, ms(2), Version::ZERO, 6)]);
     commit(&store, &[set(b"n", ms(3), b"10"), counter(b"n", 2, ms(4), version(ms(3), 1), 1)]);
-    raise(&store, &[b"n"], watermark(5, 5, 5));
+    raise_watermarks(&store, &[b"n"], watermark(5, 5, 5));
     let step = purge(&store, b"n");
     assert_eq!((step.keys, step.rows), (0, 2));
     let remaining = read(&store, b"n");
@@ -248,7 +248,7 @@ fn a_key_is_dead_once_all_siblings_are_deleted_or_expired(disk: &Disk) {
     let store = disk.open();
     let base = version(ms(1), 1);
     commit(&store, &[set(b"k", ms(1), b"v"), siblings(1, ms(2), base, &[], &[(ms(2), Some(4))])]);
-    raise(&store, &[b"k"], watermark(9, 9, 9));
+    raise_watermarks(&store, &[b"k"], watermark(9, 9, 9));
     assert_eq!(purge(&store, b"k").keys, 0, "no sibling has replaced the value written by `set`");
     assert_eq!(read(&store, b"k").view(UnixMillis(99)), Some(ValueView::Bytes(b"v")));
     commit(&store, &[siblings(1, ms(5), base, &[(PLAIN, ms(1))], &[(ms(5), Some(7))])]);
@@ -265,9 +265,9 @@ fn only_superseded_sibling_cells_are_purged(disk: &Disk) {
     let seen = [(1, ms(2)), (2, ms(3))];
     commit(&store, &[siblings(3, ms(4), Version::ZERO, &seen, &[(ms(4), None)])]);
     let before = (read(&store, b"k"), digest(&store));
-    raise(&store, &[b"k"], watermark(2, 2, 2));
+    raise_watermarks(&store, &[b"k"], watermark(2, 2, 2));
     assert_eq!(purge(&store, b"k").rows, 1, "only rows up to the GC watermark are purged");
-    raise(&store, &[b"k"], watermark(9, 9, 9));
+    raise_watermarks(&store, &[b"k"], watermark(9, 9, 9));
     let step = purge(&store, b"k");
     assert_eq!((step.keys, step.rows), (0, 1));
     assert_eq!((read(&store, b"k"), digest(&store)), before);
@@ -279,7 +279,7 @@ fn a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase(disk: &Disk) {
     for store in [&hiding, &showing] {
         commit(store, &[set(b"k", ms(1), b"v"), delete(b"k", ms(2))]);
     }
-    raise(&hiding, &[b"k"], watermark(5, 0, 0));
+    raise_watermarks(&hiding, &[b"k"], watermark(5, 0, 0));
     // The store `hiding` already hides the tombstone, while `showing` still returns it. A sibling that
     // `hiding` writes must have a base that is newer than the tombstone. With the base `Version::ZERO`,
     // `showing` would treat the sibling as deleted by the tombstone.
@@ -294,12 +294,12 @@ fn a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase(disk: &Disk) {
     // Once all replicas hide the tombstone, a new sibling can have the base `Version::ZERO`.
     let store = Disk::memory().open();
     commit(&store, &[set(b"k", ms(1), b"v"), delete(b"k", ms(2))]);
-    raise(&store, &[b"k"], watermark(5, 5, 0));
+    raise_watermarks(&store, &[b"k"], watermark(5, 5, 0));
     assert!(read(&store, b"k").is_absent());
     commit(&store, &[siblings(1, ms(9), Version::ZERO, &[], &[(ms(9), None)])]);
     let visible = read(&store, b"k");
     assert_eq!(visible.view(UnixMillis(0)), Some(ValueView::Bytes(b"v")));
-    raise(&store, &[b"k"], watermark(5, 5, 5));
+    raise_watermarks(&store, &[b"k"], watermark(5, 5, 5));
     assert_eq!(purge(&store, b"k").rows, 2);
     assert_eq!(read(&store, b"k"), visible);
 }
@@ -314,7 +314,7 @@ fn merkle_digests_are_the_same_before_and_after_a_purge(disk: &Disk) {
     let before = digest(&one);
     assert_eq!(before.keys, 4);
     for store in [&one, &other] {
-        raise(store, &[b"a", b"b", b"c", b"d"], watermark(5, 5, 5));
+        raise_watermarks(store, &[b"a", b"b", b"c", b"d"], watermark(5, 5, 5));
     }
     for key in [b"a", b"c"] {
         assert_eq!(purge(&one, key).keys, 1);
@@ -329,7 +329,7 @@ fn a_key_with_a_hint_is_not_purged(disk: &Disk) {
     batch.push(&delete(b"k", ms(1)));
     store.hint(&mut batch, 9, KeyRef::new(0, b"k"), version(ms(1), 1));
     store.commit(&mut batch).unwrap();
-    raise(&store, &[b"k"], watermark(5, 5, 5));
+    raise_watermarks(&store, &[b"k"], watermark(5, 5, 5));
     assert_eq!((purge(&store, b"k").busy, keys_on_disk(&store)), (1, 1));
     store.drop_hints(9, &store.hints_page(9, None, 9).unwrap()).unwrap();
     assert_eq!((purge(&store, b"k").keys, keys_on_disk(&store)), (1, 0));
@@ -340,7 +340,7 @@ fn a_slot_is_purged_in_pages(disk: &Disk) {
     for number in 0..100 {
         commit(&store, &[delete(format!("{{tag}}{number}").as_bytes(), ms(1))]);
     }
-    raise(&store, &[b"{tag}"], watermark(5, 5, 5));
+    raise_watermarks(&store, &[b"{tag}"], watermark(5, 5, 5));
     let (mut from, mut keys, mut steps) = (None, 0, 0);
     loop {
         let step = store.purge(slot(b"tag"), from, 30).unwrap();
@@ -362,7 +362,7 @@ fn a_step_continues_across_slots_until_its_key_limit(disk: &Disk) {
             commit(&store, &[delete(format!("{{{tag}}}{number}").as_bytes(), ms(1))]);
         }
     }
-    raise(&store, &[b"a", b"b", b"c"], watermark(5, 5, 5));
+    raise_watermarks(&store, &[b"a", b"b", b"c"], watermark(5, 5, 5));
     let slots = [b"a", b"b", b"c"].map(|tag| (slot(tag), None));
     let steps = store.purge_slots(&slots, 60).unwrap();
     assert_eq!(steps.len(), 2, "the step ends before the third slot");
@@ -379,7 +379,7 @@ fn a_crash_restores_all_purged_rows_of_a_key_or_none(disk: &Disk) {
     for key in [b"a", b"b"] {
         commit(&store, &[set(key, ms(1), b"v"), delete(key, ms(2))]);
     }
-    raise(&store, &[b"a", b"b"], watermark(5, 5, 5));
+    raise_watermarks(&store, &[b"a", b"b"], watermark(5, 5, 5));
     purge(&store, b"a");
     purge(&store, b"b");
     drop(store);
@@ -434,14 +434,14 @@ proptest! {
     ) {
         let keys: [&[u8]; 3] = [b"{t}a", b"{t}b", b"{t}c"];
         // A counter can only be based on a register that was actually written.
-        let is_known = |base: Version, key: &[u8]| {
+        let is_written_base = |base: Version, key: &[u8]| {
             base == Version::ZERO
                 || rows.iter().any(|row| {
                     row.cell == Cell::Register && row.version == base && row.key.key == key
                 })
         };
         let rows: Vec<_> = rows.iter().copied().filter(|row| match row.body {
-            Body::Counter { base, .. } => is_known(base, row.key.key),
+            Body::Counter { base, .. } => is_written_base(base, row.key.key),
             _ => true,
         }).collect();
         let stores: Vec<Store> = (0..3).map(|_| Disk::memory().open()).collect();
@@ -461,7 +461,7 @@ proptest! {
             if index == 2 && writes_before_purge {
                 commit(store, &new);
             }
-            raise(store, &keys, watermark(watermark_ms, watermark_ms, if index > 0 { watermark_ms } else { 0 }));
+            raise_watermarks(store, &keys, watermark(watermark_ms, watermark_ms, if index > 0 { watermark_ms } else { 0 }));
             store.purge(slot(b"t"), None, 100).unwrap();
             commit(store, &new);
             if index == 1 {

@@ -16,7 +16,7 @@ struct Shared {
     /// The highest acknowledged version of each key.
     acknowledged: Vec<AtomicU64>,
     clock: AtomicU64,
-    writers_left: AtomicU64,
+    running_writers: AtomicU64,
 }
 
 struct Random(u64);
@@ -48,13 +48,13 @@ fn write(shared: &Shared, seed: u64) {
             shared.acknowledged[key].fetch_max(version, Ordering::SeqCst);
         }
     }
-    shared.writers_left.fetch_sub(1, Ordering::SeqCst);
+    shared.running_writers.fetch_sub(1, Ordering::SeqCst);
 }
 
 fn read(shared: &Shared, seed: u64) {
     let mut random = Random(seed);
     let mut seen = vec![0; KEYS];
-    while shared.writers_left.load(Ordering::SeqCst) > 0 {
+    while shared.running_writers.load(Ordering::SeqCst) > 0 {
         let key = random.below(KEYS);
         let lower_bound = shared.acknowledged[key].load(Ordering::SeqCst).max(seen[key]);
         let key_ref = KeyRef::new(0, &shared.names[key]);
@@ -69,7 +69,7 @@ fn read(shared: &Shared, seed: u64) {
 }
 
 fn scan(shared: &Shared) {
-    while shared.writers_left.load(Ordering::SeqCst) > 0 {
+    while shared.running_writers.load(Ordering::SeqCst) > 0 {
         let lower_bounds: Vec<u64> = shared.acknowledged.iter().map(|a| a.load(Ordering::SeqCst)).collect();
         let (mut next, mut found) = (Some(0), std::collections::HashMap::new());
         while let Some(from) = next {
@@ -89,7 +89,7 @@ fn stress(disk: &Disk, row_cache_bytes: usize) {
         names: (0..KEYS).map(|key| format!("key:{key}").into_bytes()).collect(),
         acknowledged: (0..KEYS).map(|_| AtomicU64::new(0)).collect(),
         clock: AtomicU64::new(0),
-        writers_left: AtomicU64::new(WRITERS),
+        running_writers: AtomicU64::new(WRITERS),
     };
     std::thread::scope(|scope| {
         for seed in 1..=WRITERS {

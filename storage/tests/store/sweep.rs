@@ -16,7 +16,7 @@ use gyre_storage::{
 };
 
 const NOW: UnixMillis = UnixMillis(1_000);
-const LONG: &[u8] = &[b'x'; 100];
+const LONG_VALUE: &[u8] = &[b'x'; 100];
 
 contract! {
     expired_rows_become_tombstones_of_their_version,
@@ -40,8 +40,8 @@ fn sweep(store: &Store) -> SweepStep {
 
 /// The record of a swept string: a tombstone with the original timestamp `hlc` and the original expiry time
 /// `expiry_ms`.
-fn swept(hlc: u64, at: u64) -> Record {
-    Record::from_register(version(hlc, 1), Some(UnixMillis(at)), None)
+fn swept(hlc: u64, expiry_ms: u64) -> Record {
+    Record::from_register(version(hlc, 1), Some(UnixMillis(expiry_ms)), None)
 }
 
 fn expired_rows_become_tombstones_of_their_version(disk: &Disk) {
@@ -83,10 +83,10 @@ fn expired_rows_become_tombstones_of_their_version(disk: &Disk) {
 /// expiry. Instead, the store reports the collection to the caller in `SweepStep::expired`.
 fn an_expired_collection_is_reported_until_it_is_deleted(disk: &Disk) {
     let store = disk.open();
-    let write_collection = |key: &'static [u8], hlc: u64, at: Option<u64>| {
+    let write_collection = |key: &'static [u8], hlc: u64, expiry_ms: Option<u64>| {
         let mut patch = Patch::default();
         patch.put(ElementId { kind: ElementKind::Set, raw: 7 }, b"member", b"");
-        patch.expire(at.map(UnixMillis));
+        patch.expire(expiry_ms.map(UnixMillis));
         commit(&store, &[Row { cell: Cell::Patch, ..set(key, hlc, &patch.into_bytes()) }]);
     };
     write_collection(b"expired", 5, Some(1_000));
@@ -184,7 +184,7 @@ fn counters_on_a_swept_register_stay_invisible(disk: &Disk) {
 /// The row of `actor`'s sibling cell of the key `k`. It has one 100-byte sibling for each (event, expiry
 /// time) pair in `values`. An *event* is the number that identifies one write of an actor.
 fn siblings(actor: u64, hlc: u64, values: &[(u64, Option<u64>)]) -> Row<'static> {
-    let values: Vec<_> = values.iter().map(|&(event, expiry)| (event, expiry, LONG)).collect();
+    let values: Vec<_> = values.iter().map(|&(event, expiry)| (event, expiry, LONG_VALUE)).collect();
     common::siblings(b"k", actor, hlc, Version::ZERO, &[], &values)
 }
 
@@ -298,12 +298,12 @@ fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
                 let (store, clock, newest) = (&store, &clock, &newest);
                 scope.spawn(move || {
                     for step in 0..1_500u64 {
-                        let at = (step * 7 + writer * 13) % KEYS;
+                        let key_number = (step * 7 + writer * 13) % KEYS;
                         let hlc = clock.fetch_add(1, Ordering::SeqCst);
-                        let name = at.to_be_bytes();
+                        let name = key_number.to_be_bytes();
                         let row = alternating_row(&name, hlc);
                         commit(store, &[row]);
-                        newest[at as usize].fetch_max(hlc, Ordering::SeqCst);
+                        newest[key_number as usize].fetch_max(hlc, Ordering::SeqCst);
                         if step % 3 == 0 {
                             commit(store, &[row]);
                         }
@@ -325,17 +325,17 @@ fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
     while !store.expired(NOW, 1).unwrap().is_empty() {
         store.sweep(SweepPass::default(), NOW, 100).unwrap();
     }
-    let expected = |at: u64| {
-        let hlc = newest[at as usize].load(Ordering::SeqCst);
-        let row = Record::from_row(&alternating_row(&at.to_be_bytes(), hlc));
+    let expected = |key_number: u64| {
+        let hlc = newest[key_number as usize].load(Ordering::SeqCst);
+        let row = Record::from_row(&alternating_row(&key_number.to_be_bytes(), hlc));
         if row.view(NOW).is_some() { row } else { swept(hlc, 500) }
     };
     let state = state(&store);
     assert_eq!(state.len() as u64, KEYS);
     for (_, key, record) in state {
-        let at = u64::from_be_bytes(key[..].try_into().unwrap());
-        assert_eq!(record, expected(at));
-        assert_eq!(read(&store, &key), expected(at));
+        let key_number = u64::from_be_bytes(key[..].try_into().unwrap());
+        assert_eq!(record, expected(key_number));
+        assert_eq!(read(&store, &key), expected(key_number));
     }
 }
 
@@ -377,8 +377,8 @@ fn compaction_reclaims_the_space_of_swept_values() {
     let value: Vec<u8> =
         (0..20_000u32).flat_map(|word| word.wrapping_mul(2_654_435_761).to_le_bytes()).collect();
     for number in 0..5_000u64 {
-        let at = (number as usize * 13) % 70_000;
-        commit(&store, &[expiring(&number.to_be_bytes(), number + 1, &value[at..at + 4_000], 500)]);
+        let offset = (number as usize * 13) % 70_000;
+        commit(&store, &[expiring(&number.to_be_bytes(), number + 1, &value[offset..offset + 4_000], 500)]);
     }
     store.compact().unwrap();
     let before = store.stats().engine.table_bytes;

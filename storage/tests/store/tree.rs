@@ -43,7 +43,7 @@ fn ranges() -> Vec<PrefixRange> {
 
 /// Asserts that the digests equal those of a tree that is computed from scratch, and that nothing is left to
 /// rehash afterward.
-fn check(store: &Store) {
+fn assert_trees_correct(store: &Store) {
     let (actual, expected) =
         (store.range_digests(&ranges()).unwrap(), recomputed(store).range_digests(&ranges()).unwrap());
     for ((range, actual), expected) in ranges().iter().zip(actual).zip(expected) {
@@ -78,13 +78,13 @@ fn digests_reflect_every_kind_of_write(disk: &Disk) {
     let mut seen = vec![total(&store)];
     for rows in steps {
         commit(&store, rows);
-        check(&store);
+        assert_trees_correct(&store);
         assert!(!seen.contains(&total(&store)), "a write changes the digest: {rows:?}");
         seen.push(total(&store));
     }
     assert_eq!(total(&store).keys, 5);
     commit(&store, &[set(b"a", 2, b"late")]);
-    check(&store);
+    assert_trees_correct(&store);
     assert_eq!(seen.last(), Some(&total(&store)), "a superseded row changes nothing");
 }
 
@@ -109,7 +109,7 @@ fn digests_of_subranges_add_up_to_the_whole(disk: &Disk) {
     let empty_ranges =
         [PrefixRange { from: 9, end: 9 }, PrefixRange { from: PREFIX_END, end: PREFIX_END + 9 }];
     assert_eq!(store.range_digests(&empty_ranges).unwrap(), [RangeDigest::default(); 2]);
-    check(&store);
+    assert_trees_correct(&store);
 }
 
 fn replicas_that_got_rows_in_any_order_agree(disk: &Disk) {
@@ -151,9 +151,9 @@ fn superseded_counters_and_flushed_rows_do_not_affect_digests(disk: &Disk) {
     }
     assert_eq!(total(&store), total(&other));
     assert_eq!(total(&store).keys, 1);
-    check(&store);
+    assert_trees_correct(&store);
     store.compact().unwrap();
-    check(&store);
+    assert_trees_correct(&store);
     assert_eq!(total(&store), total(&other));
 }
 
@@ -166,7 +166,7 @@ fn digests_reflect_a_flush_after_reopening(disk: &Disk) {
     drop(store);
     let store = disk.open();
     assert_eq!(total(&store).keys, 2);
-    check(&store);
+    assert_trees_correct(&store);
 }
 
 fn digests_exclude_deleted_fallback_rows(disk: &Disk) {
@@ -176,7 +176,7 @@ fn digests_exclude_deleted_fallback_rows(disk: &Disk) {
     let key = KeyRef::new(0, b"a");
     assert!(store.delete_fallback_rows(key, &read(&store, key)).unwrap());
     assert_eq!(total(&store).keys, both.keys - 1);
-    check(&store);
+    assert_trees_correct(&store);
     commit(&store, &[set(b"a", 5, b"1")]);
     assert_eq!(total(&store), both);
 }
@@ -188,7 +188,7 @@ fn leaves_split_and_merge_with_the_number_of_keys(disk: &Disk) {
     for part in keys.chunks(500) {
         let rows: Vec<Row<'_>> = part.iter().map(|key| set(key.as_bytes(), 5, b"v")).collect();
         commit(&store, &rows);
-        check(&store);
+        assert_trees_correct(&store);
         leaves.push(store.tree_stats().leaves);
     }
     assert!(leaves.is_sorted() && *leaves.last().unwrap() == 128, "{leaves:?}");
@@ -198,10 +198,10 @@ fn leaves_split_and_merge_with_the_number_of_keys(disk: &Disk) {
             assert!(store.delete_fallback_rows(key, &read(&store, key)).unwrap());
         }
         if number % 1_000 == 999 {
-            check(&store);
+            assert_trees_correct(&store);
         }
     }
-    check(&store);
+    assert_trees_correct(&store);
     assert_eq!(total(&store).keys, 94);
     assert!(store.tree_stats().leaves <= 4, "{:?}", store.tree_stats());
 }
@@ -212,7 +212,7 @@ fn one_write_to_a_large_slot_rehashes_one_segment(disk: &Disk) {
         let names: Vec<String> = (0..keys).map(|n| format!("{{t}}{n}")).collect();
         let rows: Vec<Row<'_>> = names.iter().map(|key| set(key.as_bytes(), 5, b"v")).collect();
         commit(&store, &rows);
-        check(&store);
+        assert_trees_correct(&store);
         for change in 0..12u64 {
             let name = names[change as usize * 37 % names.len()].as_bytes();
             let hashed = store.tree_stats().segments_hashed;
@@ -224,7 +224,7 @@ fn one_write_to_a_large_slot_rehashes_one_segment(disk: &Disk) {
                 }
                 _ => commit(&store, &[counter(name, 9, 10_000 * keys + change, version(5, 1), 1)]),
             }
-            check(&store);
+            assert_trees_correct(&store);
             assert_eq!(store.tree_stats().segments_hashed, hashed + 1);
         }
     }
@@ -244,7 +244,7 @@ fn a_refresh_resumes_where_it_stopped(disk: &Disk) {
     commit(&store, &rows);
     assert_eq!(store.tree_stats().dirty_segments as usize, dirty, "the same segments are dirty again");
     assert_eq!(store.refresh_tree(usize::MAX).unwrap(), 0);
-    check(&store);
+    assert_trees_correct(&store);
 }
 
 fn states_and_records_of_a_range_come_in_pages(disk: &Disk) {
@@ -267,13 +267,13 @@ fn states_and_records_of_a_range_come_in_pages(disk: &Disk) {
     assert_eq!(states.len(), 300, "flushed keys are omitted");
     assert!(pages >= 12, "{pages} pages, although each scans only 50 of the 600 keys");
     assert_eq!(states.iter().filter(|state| state.is_live).count(), 200);
-    let mut wanted: Vec<u64> =
+    let mut wanted_hashes: Vec<u64> =
         states.iter().filter(|state| state.newest >= version(260, 0)).map(|state| state.hash).collect();
-    assert_eq!(wanted.len(), 50);
-    wanted.sort_unstable();
+    assert_eq!(wanted_hashes.len(), 50);
+    wanted_hashes.sort_unstable();
     let (mut entries, mut from) = (Vec::new(), Some(0));
     while let Some(at) = from {
-        let page = store.records_of(PrefixRange { from: at, end: PREFIX_END }, &wanted, 200).unwrap();
+        let page = store.records_of(PrefixRange { from: at, end: PREFIX_END }, &wanted_hashes, 200).unwrap();
         assert!(page.entries.len() <= 10);
         entries.extend(page.entries);
         from = page.next;
@@ -410,9 +410,9 @@ fn run(disk: &Disk, events: &[Event]) {
     for event in events {
         store = apply(disk, store, event);
     }
-    check(&store);
+    assert_trees_correct(&store);
     drop(store);
-    check(&disk.open());
+    assert_trees_correct(&disk.open());
 }
 
 fn history() -> impl Strategy<Value = Vec<Event>> {
@@ -511,7 +511,7 @@ fn stress(disk: &Disk) {
     });
     drop(store);
     let store = disk.open();
-    check(&store);
+    assert_trees_correct(&store);
 }
 
 #[test]

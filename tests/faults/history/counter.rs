@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn an_increment_of_unknown_outcome_may_count_or_not() {
+    fn an_increment_with_an_unknown_outcome_may_or_may_not_be_counted() {
         for last in [2, 3] {
             let history =
                 [ok(0, Incr, 1), ok(0, Get, 0), ok(1, Script, 2), ok(2, Get, 2), failed(Failure::Unknown)];

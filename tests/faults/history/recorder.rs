@@ -22,7 +22,7 @@ const LANES: usize = 4;
 const OPERATIONS_PER_GROUP: i64 = 400;
 /// The longest pause between two operations of a client. The pauses keep a small machine from being
 /// overloaded.
-const THINK_MS_MAX: u64 = 60;
+const THINK_TIME_MS_MAX: u64 = 60;
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// The test fails unless at least this many operations of each kind were acknowledged, because a history
 /// without acknowledged operations would pass every check.
@@ -97,7 +97,7 @@ impl Recorder<'_> {
                 acknowledged[lane].fetch_add(is_usable.into(), Ordering::Relaxed);
                 history.push((prefix, operation));
                 if !is_usable || !self.burst.load(Ordering::Relaxed) {
-                    thread::sleep(Duration::from_millis(rng.below(THINK_MS_MAX + 1)));
+                    thread::sleep(Duration::from_millis(rng.below(THINK_TIME_MS_MAX + 1)));
                 }
             }
         }

@@ -58,7 +58,7 @@ impl Node {
         }
         for hint in hints {
             if is_stored {
-                env.handoff.hint_stored(hint);
+                env.handoff.record_stored_hint(hint);
             } else {
                 env.handoff.exempt_row(hint.key, hint.version);
             }

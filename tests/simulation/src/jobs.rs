@@ -49,14 +49,14 @@ impl Process {
                 let expired = store.hint_counts().expired;
                 let result = job.run(store);
                 if store.hint_counts().expired > expired {
-                    env.handoff.hints_lost(env.queue.now());
+                    env.handoff.record_hint_loss(env.queue.now());
                 }
                 result
             }
             job @ StorageJob::DropHints { .. } => {
                 let result = job.run(store);
                 if matches!(result, JobResult::HintsDropped(_, Err(_))) {
-                    env.handoff.hint_deletion_failed();
+                    env.handoff.record_failed_hint_deletion();
                 }
                 result
             }

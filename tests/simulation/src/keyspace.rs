@@ -56,11 +56,11 @@ impl World {
     /// time from the current one, both in Unix milliseconds.
     fn live_key_names(&self, db: u8, adjust_time: impl Fn(u64) -> u64) -> BTreeSet<String> {
         let at = UnixMillis(adjust_time(true_time_ms(self.env.queue.now())));
-        let is_alive = |&(index, key): &(usize, &Key)| {
+        let is_live = |&(index, key): &(usize, &Key)| {
             let replica = self.checkers.key(index).replicas[0];
             key.db == db && self.nodes[replica].stored_record(key.key_ref()).view(at).is_some()
         };
-        self.plan.keys.iter().enumerate().filter(is_alive).map(|(_, key)| text(&key.name)).collect()
+        self.plan.keys.iter().enumerate().filter(is_live).map(|(_, key)| name_to_string(&key.name)).collect()
     }
 
     /// Scans database `db` in small pages, each through a random node, and returns the key names. The
@@ -76,7 +76,7 @@ impl World {
             let Outcome::Scanned { keys, next, .. } = outcome else {
                 return Err(format!("a scan has the unexpected outcome {outcome:?}"));
             };
-            found.extend(keys.iter().map(|key| text(&key.name)));
+            found.extend(keys.iter().map(|key| name_to_string(&key.name)));
             match next {
                 None => return Ok(found),
                 Some(next) if next > from => from = next,
@@ -112,6 +112,6 @@ impl World {
     }
 }
 
-fn text(name: &[u8]) -> String {
+fn name_to_string(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }

@@ -134,7 +134,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
     let seed: Option<u64> = parse_option(&values, "--seed")?;
     let from: u64 = parse_option(&values, "--from")?.unwrap_or(0);
     let count: u64 = parse_option(&values, "--seeds")?.unwrap_or(200);
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let cpu_count = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let options = SimulationOptions {
         nodes: parse_option(&values, "--nodes")?,
         hours: parse_option(&values, "--hours")?,
@@ -147,7 +147,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
     };
     Ok(Arguments {
         seeds: seed.map_or(from..from + count, |seed| seed..seed + 1),
-        threads: parse_option(&values, "--threads")?.unwrap_or(cores),
+        threads: parse_option(&values, "--threads")?.unwrap_or(cpu_count),
         options,
         scenario,
         keep_going,

@@ -127,7 +127,7 @@ struct Link {
 #[derive(Default)]
 struct Direction {
     /// The arrival time of the last message. No later message arrives earlier.
-    last_at: Micros,
+    last_arrival_at: Micros,
     /// The packets that wait because the direction is blocked or the link is frozen.
     stalled: VecDeque<Packet>,
     /// When the first of the `stalled` packets began to wait.
@@ -271,8 +271,8 @@ impl Network {
             return self.stall(queue, random, packet);
         }
         let direction = self.direction_mut(&packet);
-        direction.last_at = direction.last_at.max(queue.now() + delay);
-        let at = direction.last_at;
+        direction.last_arrival_at = direction.last_arrival_at.max(queue.now() + delay);
+        let at = direction.last_arrival_at;
         queue.at(at, Event::Packet(packet));
     }
 
@@ -441,7 +441,7 @@ impl Network {
     pub(crate) fn close_at_peer(&mut self, link: LinkIndex) -> Micros {
         let link = &mut self.links[link.0 as usize];
         link.is_closed_at_peer = true;
-        link.inbound.last_at
+        link.inbound.last_arrival_at
     }
 
     /// Whether a link is open, as its owner sees it.

@@ -43,7 +43,7 @@ pub(crate) const SYNC_INTERVAL: Micros = SECOND;
 pub(crate) const META_INCARNATION: &str = "incarnation";
 /// Coordinators treat a record as large if it has more bytes than this. The value is low, so that some
 /// simulated sets and queues exercise the code for large records.
-const LARGE_BYTES: usize = 1_000;
+const LARGE_RECORD_THRESHOLD_BYTES: usize = 1_000;
 /// How often a node compacts superseded rows.
 const COMPACTION_INTERVAL: Range<Micros> = 20 * SECOND..90 * SECOND;
 
@@ -222,7 +222,7 @@ impl Node {
         let log = if env.mutation == Some(Mutation::IntentLostInCrash) { BTreeMap::new() } else { log };
         let transactions = Arc::new(TransactionTable::load(log).expect("the transaction log is well-formed"));
         let config = CoordinatorConfig {
-            large_bytes: LARGE_BYTES,
+            large_bytes: LARGE_RECORD_THRESHOLD_BYTES,
             process: self.generation.into(),
             transactions: Arc::clone(&transactions),
             ..CoordinatorConfig::new(id, actor)
@@ -455,11 +455,11 @@ impl Node {
     /// Planted bug: rewrites the encoded intent in `bytes` so that it passes validation on this node. For
     /// each key, the digest of the record that the transaction read is replaced by the digest of this node's
     /// record. With `is_for_counters_only`, only keys with counter cells are rewritten.
-    fn forge_read_digests(&self, bytes: &[u8], is_for_counters: bool) -> Vec<u8> {
+    fn forge_read_digests(&self, bytes: &[u8], is_for_counters_only: bool) -> Vec<u8> {
         let mut intent = Intent::decode(bytes).expect("a sent intent is well-formed");
         for part in &mut intent.parts {
             let record = self.stored_record(part.key());
-            if !is_for_counters || record.has_counters() {
+            if !is_for_counters_only || record.has_counters() {
                 part.read_digest = record.digest();
             }
         }

@@ -112,7 +112,7 @@ impl World {
                 &self.history,
                 &self.env.handoff,
             )?;
-            self.report.keys_handed_off += checked_keys as u64;
+            self.report.keys_checked_after_handoff += checked_keys as u64;
             if self.plan.network_conditions.duplicates_per_mille == 0 {
                 // This check is skipped if the network duplicates messages, because a late duplicate of a
                 // repair message can leave a row on a fallback without a hint.

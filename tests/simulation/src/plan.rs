@@ -106,7 +106,7 @@ pub(crate) struct RunPlan {
 const SIZES: [usize; 12] = [1, 2, 3, 3, 3, 4, 5, 5, 6, 8, 12, 20];
 
 /// Stores treat a collection as large if it has more elements than this, deleted ones included.
-const LARGE_ELEMENTS: usize = 3;
+const LARGE_COLLECTION_THRESHOLD: usize = 3;
 
 /// In clusters with more nodes than this, idle workers do not check their links for stalls.
 const IDLE_TICKS_NODES_MAX: usize = 6;
@@ -406,7 +406,7 @@ impl RunPlan {
     }
 
     /// The plan of [`crate::split`]: `nodes` nodes, many keys, everything at SLOPPY QUORUM.
-    pub(crate) fn split(seed: u64, nodes: usize) -> RunPlan {
+    pub(crate) fn for_split(seed: u64, nodes: usize) -> RunPlan {
         let kinds = [
             KeyKind::Register,
             KeyKind::Register,
@@ -438,7 +438,7 @@ impl RunPlan {
             has_idle_ticks: false,
             repair_interval: Some(MINUTE),
             ends_with_repair: true,
-            ..RunPlan::split(seed, nodes)
+            ..RunPlan::for_split(seed, nodes)
         }
     }
 
@@ -523,7 +523,7 @@ impl RunPlan {
             fsync: self.fsync,
             row_cache_bytes: self.row_cache_bytes,
             hint_bytes_max: self.hint_bytes_max.unwrap_or(defaults.hint_bytes_max),
-            large_elements: LARGE_ELEMENTS,
+            large_collection_threshold: LARGE_COLLECTION_THRESHOLD,
             ..defaults
         }
     }
@@ -533,9 +533,9 @@ impl RunPlan {
 /// bug, so that the seeds that are known to catch a bug still produce the same runs.
 fn flush_gap(seed: u64, duration: Micros, options: SimulationOptions) -> Option<std::ops::Range<Micros>> {
     let mut random = Random::new(mix(seed ^ 0x666c_7573));
-    let is_flushing = options.mutation.is_none() && random.chance(250);
+    let has_flushes = options.mutation.is_none() && random.chance(250);
     let longest = (duration / random.within(2..20)).max(2 * SECOND);
-    is_flushing.then_some(SECOND..longest)
+    has_flushes.then_some(SECOND..longest)
 }
 
 fn good_network() -> NetworkConditions {

@@ -73,7 +73,7 @@ pub struct SimulationReport {
     /// Expired members that rejoined empty.
     pub expired_members: u64,
     /// Steps of ring transitions that were decided by Paxos.
-    pub ring_changes: u64,
+    pub ring_decisions: u64,
     /// Database flushes that were started.
     pub flushes_started: u64,
     /// Database flushes that were acknowledged.
@@ -92,7 +92,7 @@ pub struct SimulationReport {
     pub rows_repaired: u64,
     /// Keys for which the simulation checked that every replica had the newest row after hinted handoff,
     /// without the help of anti-entropy or read repair.
-    pub keys_handed_off: u64,
+    pub keys_checked_after_handoff: u64,
     /// Operations on strings that passed the linearizability check.
     pub linearizable_operations: u64,
     /// The numbers of keys whose replicas agreed and disagreed after all faults had ended and all hints were
@@ -164,11 +164,11 @@ impl SimulationReport {
         self.hints_replayed += other.hints_replayed;
         self.cache_entries += other.cache_entries;
         self.invalidations += other.invalidations;
-        self.keys_handed_off += other.keys_handed_off;
+        self.keys_checked_after_handoff += other.keys_checked_after_handoff;
         self.rows_swept += other.rows_swept;
         self.keys_purged += other.keys_purged;
         self.expired_members += other.expired_members;
-        self.ring_changes += other.ring_changes;
+        self.ring_decisions += other.ring_decisions;
         self.flushes_started += other.flushes_started;
         self.flushes_acknowledged += other.flushes_acknowledged;
         self.transactions.iter_mut().zip(other.transactions).for_each(|(sum, more)| *sum += more);
@@ -241,11 +241,11 @@ impl fmt::Display for SimulationReport {
             self.flushes_started,
             self.rows_repaired,
             self.repair_sessions,
-            self.ring_changes,
+            self.ring_decisions,
             self.cache_entries,
             self.invalidations,
             self.convergence_after_healing.equal,
-            self.keys_handed_off,
+            self.keys_checked_after_handoff,
             self.convergence_after_healing.different
         )
     }

@@ -87,7 +87,7 @@ impl World {
             self.run_until(self.env.queue.now() + SECOND)?;
         }
         let Some(process) = &self.nodes[0].process else { return Ok(()) };
-        self.report.ring_changes += process.topology.plan.epoch - 1;
+        self.report.ring_decisions += process.topology.plan.epoch - 1;
         self.ring = Arc::clone(&process.rings.current);
         self.checkers.update_replicas(&self.ring, &self.env);
         Ok(())

@@ -129,7 +129,7 @@ impl Shell for SimShell<'_> {
         if let Message::StoreHint { target, key, missed } = *message
             && let Some(pending_hint) = pending_hint(target, key, missed)
         {
-            self.env.handoff.hint_requested(pending_hint);
+            self.env.handoff.record_hint_request(pending_hint);
         }
         let distorted;
         let message = match (message, self.env.mutation) {
@@ -373,7 +373,7 @@ impl Shell for SimShell<'_> {
     }
 
     fn report_siblings(&mut self, key: KeyRef<'_>, alert: SiblingAlert) {
-        if let (SiblingAlert::Merged { .. }, Some(key)) = (alert, Key::index_of(key.key)) {
+        if let (SiblingAlert::OnlyNewestKept { .. }, Some(key)) = (alert, Key::index_of(key.key)) {
             self.env.merged_siblings.push(key);
         }
     }

@@ -61,7 +61,7 @@ pub struct SplitReport {
 /// [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after hints are
 /// replayed.
 pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
-    let mut world = World::new(RunPlan::split(seed, nodes));
+    let mut world = World::new(RunPlan::for_split(seed, nodes));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let half_of = |operation: &Operation| usize::from(operation.node >= nodes / 2);
     let partition_period = PARTITION_START..PARTITION_START + PARTITION_DURATION;

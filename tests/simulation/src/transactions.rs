@@ -119,7 +119,7 @@ impl World {
         }
         self.transactions.last_id += 1;
         let id = self.transactions.last_id;
-        let program = Program::pick(&mut self.env.random, self.transactions.checker.jobs());
+        let program = Program::pick(&mut self.env.random, self.transactions.checker.job_count());
         let (node, worker) = (self.clients[client].node, self.clients[client].worker);
         let attempt = Attempt {
             client,
@@ -348,7 +348,7 @@ impl World {
                 | Failure::NoPrimary
                 | Failure::Overloaded,
             ) => TransactionStatus::Rejected,
-            Outcome::Failed(_) => TransactionStatus::InDoubt,
+            Outcome::Failed(_) => TransactionStatus::OutcomeUnknown,
             other => {
                 return self.record_if_violation(Err(format!(
                     "transaction {id} has the unexpected outcome {other:?}"
@@ -390,7 +390,7 @@ impl World {
         let outcome_index = match status {
             TransactionStatus::Done(_) => 0,
             TransactionStatus::Rejected => 1,
-            TransactionStatus::InDoubt => 2,
+            TransactionStatus::OutcomeUnknown => 2,
         };
         self.report.transactions[outcome_index] += 1;
         let (elapsed, has_latency_bound) = (
@@ -434,7 +434,7 @@ impl World {
             let is_committing = self.transactions.in_progress[&id].commit_started_at.is_some();
             self.end_transaction(
                 id,
-                if is_committing { TransactionStatus::InDoubt } else { TransactionStatus::Rejected },
+                if is_committing { TransactionStatus::OutcomeUnknown } else { TransactionStatus::Rejected },
             );
         }
     }

@@ -400,7 +400,7 @@ impl World {
     /// Tells the checkers that `node` has lost data. For the keys that it may have stored, they then expect
     /// reads to return only what the replicas still hold.
     pub(crate) fn handle_data_loss(&mut self, node: usize, loss: DataLoss) {
-        self.env.handoff.hints_lost(self.env.queue.now());
+        self.env.handoff.record_hint_loss(self.env.queue.now());
         if loss == DataLoss::Disk {
             // The node may have acknowledged a `FLUSHDB` that is still in progress, and has now lost the
             // flush version. Such a flush is therefore no longer required to delete anything.

@@ -33,7 +33,7 @@ fn two_hundred_seeds_pass() {
         "{report}"
     );
     assert!(report.disks_filled > 20, "{report}");
-    assert!(report.hints_replayed > 1_000 && report.keys_handed_off > 1_000, "{report}");
+    assert!(report.hints_replayed > 1_000 && report.keys_checked_after_handoff > 1_000, "{report}");
     assert!(report.repair_sessions > 20_000 && report.rows_repaired > 1_000, "{report}");
     assert!(report.flushes_acknowledged > 300, "{report}");
 }
@@ -86,7 +86,7 @@ fn nothing_is_lost_while_the_ring_changes() {
     let options = SimulationOptions { has_ring_changes: true, ..SimulationOptions::default() };
     let report = expect_pass(run_seeds(0..12, options, THREADS, |_, _| ()), options);
     println!("{report}");
-    assert!(report.ring_changes > 80 && report.done > 40_000, "{report}");
+    assert!(report.ring_decisions > 80 && report.done > 40_000, "{report}");
 }
 
 /// No client-side cache entry stays stale for longer than `tracking-staleness-ms`.
@@ -105,12 +105,12 @@ fn transactions_are_atomic_under_any_fault() {
     let options = SimulationOptions { has_transactions: true, ..SimulationOptions::default() };
     let report = expect_pass(run_seeds(0..30, options, THREADS, |_, _| ()), options);
     println!("{report}");
-    let [committed, rejected, in_doubt] = report.transactions;
-    assert!(committed > 30_000 && rejected + in_doubt < committed / 4, "{report}");
+    let [committed, rejected, outcome_unknown] = report.transactions;
+    assert!(committed > 30_000 && rejected + outcome_unknown < committed / 4, "{report}");
 }
 
 #[test]
-fn ten_nodes_join_fifty_despite_a_partition_during_the_transition() {
+fn ten_nodes_join_a_cluster_of_fifty_despite_a_partition_during_the_transition() {
     let report = grow(0, 60).unwrap_or_else(|failure| panic!("seed 0 failed: {}", failure.message));
     println!("{report}");
     assert!(report.nodes == (50, 10) && report.run.done > 10_000, "{report}");

@@ -173,7 +173,7 @@ fn two_wrong_clocks_in_a_minority_partition_do_not_move_the_cluster_time() {
 }
 
 #[test]
-fn two_nodes_know_which_of_their_clocks_has_jumped() {
+fn a_clock_that_jumps_is_outvoted_even_in_a_two_node_cluster() {
     let mut correct = Harness::new(2);
     correct.establish_time();
     correct.receive_reading(2, HOUR, Some(0));
@@ -210,8 +210,8 @@ fn the_earlier_clock_wins_at_startup_unless_it_is_behind_issued_timestamps() {
             let is_plausible = downtime > HOUR;
             let expected = if is_plausible { wall_offset.min(other) } else { 0 };
             let mut harness = Harness::new(2);
-            let high_water_mark = EPOCH + harness.now.0.cast_signed() - downtime + 400 * MS;
-            harness.hlc = Hlc::from_millis(u64::try_from(high_water_mark / MS).unwrap());
+            let persisted_bound = EPOCH + harness.now.0.cast_signed() - downtime + 400 * MS;
+            harness.hlc = Hlc::from_millis(u64::try_from(persisted_bound / MS).unwrap());
             harness.receive_reading(2, other, None);
             let (time_offset, state) = harness.run_round(wall_offset);
             assert!(is_close(time_offset, expected), "{wall_offset} {other} {downtime}: {time_offset}");

@@ -85,7 +85,7 @@ impl Acceptors {
     }
 
     /// Whether the primary decides alone.
-    pub(super) fn is_empty(self) -> bool {
+    pub(super) fn primary_decides_alone(self) -> bool {
         self.mask == 0
     }
 }
@@ -168,7 +168,7 @@ impl CasRound {
         };
         let mode = if acceptors.is_two_phase { CasMode::Prepare } else { CasMode::Store };
         cas.send_to(cx, write, acceptors.mask, mode);
-        if acceptors.is_empty() {
+        if acceptors.primary_decides_alone() {
             cas.decide(cx, write);
         }
         cas
@@ -255,9 +255,9 @@ impl CasRound {
     /// conflict or were not asked.
     fn decide(&mut self, cx: &mut Context<'_>, write: &mut WriteRound) {
         self.is_decided = true;
-        write.required_local = write.replicas.index_of(cx.env.config.node);
+        write.required_local_position = write.replicas.index_of(cx.env.config.node);
         write
-            .required_local
+            .required_local_position
             .into_iter()
             .filter(|&local| self.primary_bit == bit(local))
             .for_each(|local| self.accepted.ack(local));

@@ -80,7 +80,7 @@ impl Coordinator {
             let deadline = self.env.timers.requests.start(now.mono, op);
             self.operations.insert(op, key, origin, deadline, AnyOperation::Joined(joined));
             if let Some(AnyOperation::Rmw(first)) = self.operations.operation(first) {
-                first.group.bytes += rmw.value_len();
+                first.group.bytes += rmw.payload_len();
                 first.group.joined.push(Joined { op, rmw: RmwBuf::of(rmw), forwarder });
             }
             return;

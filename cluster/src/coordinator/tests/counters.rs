@@ -67,10 +67,10 @@ fn an_increment_is_stored_locally_only_after_another_replica_has_accepted_it() {
 fn consecutive_increments_accumulate_in_one_cell() {
     let mut harness = Harness::new();
     let mut remote = Record::ABSENT;
-    for round in 1..=5 {
+    for count in 1..=5 {
         let tag = add(&mut harness, 10);
         let row = harness.cas_row();
-        assert_eq!(harness.serve_all(tag, &remote), integer(10 * round));
+        assert_eq!(harness.serve_all(tag, &remote), integer(10 * count));
         remote = remote.merge(&row);
     }
     assert_eq!(remote.counters().count(), 1);
@@ -92,7 +92,7 @@ fn an_increment_starts_from_the_value_on_the_other_replicas() {
 }
 
 #[test]
-fn a_retried_increment_stays_ahead_of_a_later_one() {
+fn a_retried_increment_is_applied_before_one_that_was_requested_later() {
     let mut harness = Harness::new();
     let (first, second) = (add(&mut harness, 1), add(&mut harness, 10));
     assert_eq!(harness.serve_all(first, &value(6, b"100")), integer(101));
@@ -100,7 +100,7 @@ fn a_retried_increment_stays_ahead_of_a_later_one() {
 }
 
 #[test]
-fn an_increment_in_doubt_is_not_replaced_by_the_next() {
+fn an_increment_with_an_unknown_outcome_is_not_overwritten_by_the_next_one() {
     let mut harness = Harness::new();
     let tag = add(&mut harness, 5);
     let in_doubt = harness.cas_row();
@@ -200,7 +200,7 @@ fn a_failure_of_the_local_store_fails_the_increment() {
 }
 
 #[test]
-fn at_level_one_the_local_store_is_enough() {
+fn at_level_one_an_increment_needs_only_the_local_store() {
     let mut harness = Harness::new();
     harness.disconnect(2);
     harness.disconnect(3);
@@ -227,7 +227,7 @@ fn without_cas_a_node_with_a_failed_store_rejects_increments() {
 }
 
 #[test]
-fn a_node_that_may_lack_its_own_cell_reads_a_quorum_of_the_others() {
+fn a_node_that_cannot_read_its_own_cell_reads_it_from_a_quorum_of_other_replicas() {
     for level in [ONE, QUORUM] {
         let mut harness = Harness::new();
         harness.shell.record = None;

@@ -26,7 +26,7 @@ fn count_locally(harness: &mut Harness) -> SlotSet {
 }
 
 /// Like `count_locally`, for the peer `node`.
-fn count_at(harness: &mut Harness, node: u64) -> SlotSet {
+fn count_on_peer(harness: &mut Harness, node: u64) -> SlotSet {
     let mut counted = SlotSet::default();
     harness.reply(node, |message, request| {
         let Message::Count { slots, .. } = message else { panic!("not a count: {message:?}") };
@@ -63,7 +63,7 @@ fn every_slot_is_counted_exactly_once_even_if_replicas_fail() {
                 .for_each(|sent| sent.is_answered = true);
             continue;
         }
-        slots.push(count_at(&mut harness, node));
+        slots.push(count_on_peer(&mut harness, node));
     }
     assert_eq!(slots.iter().map(SlotSet::len).sum::<usize>(), usize::from(SLOTS));
     let mut all = SlotSet::default();

@@ -26,7 +26,7 @@ fn harness() -> Harness {
 
 /// Whether the RMW that was forwarded to `node` is marked as a failover, which means that a former primary
 /// may have applied it. Returns `None` if no RMW was forwarded to `node`.
-fn is_failover(harness: &Harness, node: u64) -> Option<bool> {
+fn forwarded_as_failover(harness: &Harness, node: u64) -> Option<bool> {
     match harness.requests(node)[..] {
         [(_, Message::Rmw { former_primary, .. })] => Some(former_primary.is_some()),
         _ => None,
@@ -34,7 +34,7 @@ fn is_failover(harness: &Harness, node: u64) -> Option<bool> {
 }
 
 /// Lets `node` decline to act as primary for the RMW that was forwarded to it.
-fn reject(harness: &mut Harness, node: u64) {
+fn decline(harness: &mut Harness, node: u64) {
     harness.reply(node, |_, request| Message::Failed { request, reason: Reason::NotReplica });
 }
 
@@ -43,9 +43,9 @@ fn if_the_first_replica_declines_the_second_becomes_primary() {
     for rmw in [APPEND, ADD] {
         let mut harness = harness();
         let tag = harness.rmw(&rmw, (QUORUM, QUORUM));
-        reject(&mut harness, 2);
-        assert_eq!(is_failover(&harness, 3), Some(false), "the first replica has applied nothing");
-        reject(&mut harness, 3);
+        decline(&mut harness, 2);
+        assert_eq!(forwarded_as_failover(&harness, 3), Some(false), "the first replica has applied nothing");
+        decline(&mut harness, 3);
         assert_eq!(harness.outcome(tag), Outcome::Failed(Failure::NoPrimary));
         assert_eq!(harness.shell.sent.len(), 2);
     }
@@ -65,7 +65,7 @@ fn an_rmw_unanswered_at_a_graceful_shutdown_goes_to_the_next_replica() {
     harness.core.peer_closing(&mut harness.shell, harness.now, NodeId(2));
     harness.disconnect(2);
     assert_eq!(harness.outcome(first), Outcome::Modified(RmwReply::Integer(1)));
-    assert_eq!(is_failover(&harness, 3), Some(false));
+    assert_eq!(forwarded_as_failover(&harness, 3), Some(false));
     assert!(harness.is_pending(second));
 }
 
@@ -78,9 +78,9 @@ fn an_rmw_fails_over_at_most_once_and_an_increment_never_does() {
     harness.freeze([2]);
     harness.run_for(harness.core.env.config.stall_timeout + Duration::from_millis(50));
     assert_eq!((harness.outcome(increment), harness.outcome(at_one)), (timeout(2, 0), timeout(2, 0)));
-    assert_eq!(is_failover(&harness, 3), Some(true));
+    assert_eq!(forwarded_as_failover(&harness, 3), Some(true));
     // Node 3 has applied nothing, but node 2 may have applied the RMW.
-    reject(&mut harness, 3);
+    decline(&mut harness, 3);
     assert_eq!(harness.outcome(append), timeout(2, 0));
 }
 
@@ -89,9 +89,9 @@ fn a_command_that_may_have_crashed_its_primary_is_not_sent_to_the_next_replica()
     let mut harness = harness();
     let in_flight = harness.rmw(&APPEND, (QUORUM, QUORUM));
     harness.disconnect(2);
-    assert_eq!((harness.outcome(in_flight), is_failover(&harness, 3)), (timeout(2, 0), None));
+    assert_eq!((harness.outcome(in_flight), forwarded_as_failover(&harness, 3)), (timeout(2, 0), None));
     harness.rmw(&APPEND, (QUORUM, QUORUM));
-    assert_eq!(is_failover(&harness, 3), Some(false), "later commands go to the next replica");
+    assert_eq!(forwarded_as_failover(&harness, 3), Some(false), "later commands go to the next replica");
 }
 
 /// Returns a harness in which node 2 has sent node 1 an RMW that has failed over from node 3. As the new
@@ -133,7 +133,7 @@ fn an_rmw_that_may_have_been_applied_is_not_applied_again() {
 /// knowing it. If node 3 could accept the second attempt, the element might be pushed twice, so only node 2
 /// is asked. The simulation found this bug with seeds 3005 and 3060 on five nodes.
 #[test]
-fn the_former_primary_does_not_accept_a_repeated_push() {
+fn the_former_primary_is_not_asked_to_accept_a_push_that_has_failed_over() {
     let mut commands = Vec::new();
     put_command(&mut commands, b"rpush", [&b"job"[..]].into_iter());
     let mut harness = Harness::new();

@@ -12,7 +12,7 @@ use crate::rmw::{Rmw, RmwError, RmwReply, put_command};
 
 /// Starts a command on the collection at the harness's key. `args` holds the command's name and its arguments
 /// after the key.
-fn run(harness: &mut Harness, args: &[&[u8]]) -> Tag {
+fn start_command(harness: &mut Harness, args: &[&[u8]]) -> Tag {
     let mut commands = Vec::new();
     put_command(&mut commands, args[0], args[1..].iter().copied());
     harness.rmw(&Rmw::Collection { commands: &commands }, (QUORUM, QUORUM))
@@ -35,12 +35,12 @@ fn grant_next_lock(harness: &mut Harness) {
 #[test]
 fn waiting_commands_commit_as_one_row_with_separate_replies() {
     let mut harness = Harness::new();
-    let first = run(&mut harness, &[b"sadd", b"a"]);
+    let first = start_command(&mut harness, &[b"sadd", b"a"]);
     let waiting = [
-        run(&mut harness, &[b"sadd", b"b"]),
-        run(&mut harness, &[b"sadd", b"b", b"c"]),
-        run(&mut harness, &[b"lpush", b"d"]),
-        run(&mut harness, &[b"scard"]),
+        start_command(&mut harness, &[b"sadd", b"b"]),
+        start_command(&mut harness, &[b"sadd", b"b", b"c"]),
+        start_command(&mut harness, &[b"lpush", b"d"]),
+        start_command(&mut harness, &[b"scard"]),
     ];
     harness.serve(2, &Record::ABSENT);
     harness.commit_batch(true);
@@ -97,7 +97,7 @@ fn only_compatible_rmws_of_the_same_level_form_a_group() {
 }
 
 #[test]
-fn the_members_of_a_group_time_out_with_its_first_member() {
+fn all_commands_of_a_group_time_out_with_its_first_command() {
     let mut harness = Harness::new();
     let first = add(&mut harness, 1);
     harness.advance_ms(1_000);
@@ -117,10 +117,10 @@ fn the_members_of_a_group_time_out_with_its_first_member() {
 }
 
 #[test]
-fn a_group_has_the_request_time_of_its_oldest_member() {
+fn a_group_has_the_request_time_of_its_oldest_command() {
     let mut harness = Harness::new();
-    run(&mut harness, &[b"sadd", b"a"]);
-    let local = run(&mut harness, &[b"sadd", b"b"]);
+    start_command(&mut harness, &[b"sadd", b"a"]);
+    let local = start_command(&mut harness, &[b"sadd", b"b"]);
     let mut commands = Vec::new();
     put_command(&mut commands, b"sadd", [&b"c"[..]].into_iter());
     harness.forward_from(2, Rmw::Collection { commands: &commands }, (QUORUM, QUORUM));

@@ -35,7 +35,7 @@ fn a_stale_replica_is_skipped_if_the_others_form_a_quorum() {
 
 #[test]
 fn stale_replicas_count_only_together_with_their_hint_holders() {
-    let (mut harness, stale, [hint_holder, idle]) = harness();
+    let (mut harness, stale, [hint_holder, other_fallback]) = harness();
     harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&stale));
     let tag = harness.read(QUORUM);
     let mut expected = [stale[0], stale[1], hint_holder];
@@ -51,7 +51,7 @@ fn stale_replicas_count_only_together_with_their_hint_holders() {
     harness.commit_batch(true);
     harness.serve(stale[0], &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Record(newest));
-    assert!(harness.requests(hint_holder).is_empty() && harness.requests(idle).is_empty());
+    assert!(harness.requests(hint_holder).is_empty() && harness.requests(other_fallback).is_empty());
 }
 
 #[test]

@@ -58,7 +58,7 @@ fn a_newer_remote_row_is_stored_locally_before_the_reply() {
 }
 
 #[test]
-fn large_records_are_compared_for_a_while_before_they_are_fetched() {
+fn large_records_are_compared_by_digest_several_times_before_they_are_fetched() {
     for row_arrives in [true, false] {
         let (old, new) = (value(1, &[1; 99_999]), value(2, &[2; 99_999]));
         let mut harness = Harness::new();
@@ -97,10 +97,12 @@ fn a_large_collection_is_sent_only_if_the_whole_key_is_requested() {
     let row = Row { key, cell: Cell::Patch, version: version(1), expiry: None, body: Body::Value(&patch) };
     let large = Record::from_row(&row);
     // Another node reads from this one.
-    let (whole, ready) = (Projection::Whole, Projection::WholeIfReady);
-    for (stored, projection, is_sent) in
-        [(large.clone(), whole, true), (large, ready, false), (value(1, &[0; 99_999]), ready, true)]
-    {
+    let (whole, whole_if_ready) = (Projection::Whole, Projection::WholeIfReady);
+    for (stored, projection, is_sent) in [
+        (large.clone(), whole, true),
+        (large, whole_if_ready, false),
+        (value(1, &[0; 99_999]), whole_if_ready, true),
+    ] {
         let mut harness = Harness::new();
         harness.shell.record = Some(stored.clone());
         let request = RequestId(9);
@@ -117,8 +119,8 @@ fn a_large_collection_is_sent_only_if_the_whole_key_is_requested() {
 /// of them has the element's tombstone. The simulation found this bug with seed 1409 on three nodes.
 #[test]
 fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
-    let element = |at, hlc, is_removed| {
-        let (element_id, mut patch) = (ElementId { kind: ElementKind::Hash, raw: at }, Patch::default());
+    let element = |raw_id, hlc, is_removed| {
+        let (element_id, mut patch) = (ElementId { kind: ElementKind::Hash, raw: raw_id }, Patch::default());
         patch.put(element_id, b"field", b"value");
         let (key, patch, version) = (KeyRef::new(0, b"k"), patch.into_bytes(), version(hlc));
         let (cell, body) = if is_removed {
@@ -228,7 +230,7 @@ fn a_failed_replica_is_replaced_immediately_until_none_remains() {
 }
 
 #[test]
-fn a_read_on_a_node_without_the_key_takes_one_record_and_one_digest() {
+fn a_read_on_a_non_replica_requests_one_record_and_one_digest() {
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
     let tag = harness.read(QUORUM);
     let replicas = harness.replicas.clone();
@@ -241,7 +243,7 @@ fn a_read_on_a_node_without_the_key_takes_one_record_and_one_digest() {
 }
 
 #[test]
-fn when_the_only_record_is_late_another_is_fetched() {
+fn if_the_replica_asked_for_the_record_is_slow_another_replica_is_asked() {
     let mut harness = Harness::with_nodes(6, |replicas| !replicas.contains(&NodeId(1)));
     let tag = harness.read(QUORUM);
     let replicas = harness.replicas.clone();
@@ -274,8 +276,8 @@ fn if_digests_agree_before_the_local_read_ends_one_peer_sends_the_record() {
     harness.advance_ms(100);
     harness.serve(2, &value(1, b"v"));
     harness.serve(3, &value(1, b"v"));
-    let records = [2, 3].map(|node| harness.requests(node).len());
-    assert_eq!(records.iter().sum::<usize>(), 1, "{records:?}");
+    let record_requests = [2, 3].map(|node| harness.requests(node).len());
+    assert_eq!(record_requests.iter().sum::<usize>(), 1, "{record_requests:?}");
     let ticket = harness.shell.disk_reads.remove(0);
     harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(value(1, b"v")));
     assert_eq!(harness.outcome(tag), Outcome::Record(value(1, b"v")));
@@ -352,7 +354,7 @@ fn an_inspection_reports_the_record_of_each_replica() {
 }
 
 #[test]
-fn a_duplicate_digest_does_not_replace_the_requested_record() {
+fn a_duplicate_digest_reply_is_not_mistaken_for_the_requested_record() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, b"old"));
     let newer = value(2, b"new");
@@ -423,7 +425,7 @@ fn a_read_does_not_return_an_element_without_those_written_before_it() {
 }
 
 #[test]
-fn large_records_are_fetched_when_no_digest_changes_whichever_replica_replies_first() {
+fn large_records_are_fetched_once_the_digests_stop_changing_whichever_replica_replies_first() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(1, &[1; 99_999]));
     harness.read(QUORUM);

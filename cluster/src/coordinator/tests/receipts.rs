@@ -33,7 +33,7 @@ impl Harness {
         self.reply(node, |_, request| Message::Applied { request });
     }
 
-    fn add_member(&mut self, member: &[u8]) -> Tag {
+    fn add_set_member(&mut self, member: &[u8]) -> Tag {
         let mut commands = Vec::new();
         put_command(&mut commands, b"sadd", [member].into_iter());
         self.rmw(&Rmw::Collection { commands: &commands }, (QUORUM, QUORUM))
@@ -54,7 +54,7 @@ impl Harness {
 }
 
 #[test]
-fn each_write_keeps_its_own_count_until_the_deadline() {
+fn each_write_counts_its_own_acks_until_its_deadline() {
     let mut harness = Harness::new();
     let (first, second) = (harness.set(b"1", ONE), harness.set(b"2", ONE));
     harness.commit_batch(true);
@@ -85,9 +85,9 @@ fn a_read_modify_write_that_changes_nothing_has_no_receipt() {
 }
 
 #[test]
-fn the_members_of_a_group_share_its_count() {
+fn the_commands_of_a_group_commit_share_one_ack_count() {
     let mut harness = Harness::new();
-    let tags = [b"a", b"b", b"c"].map(|member| harness.add_member(member));
+    let tags = [b"a", b"b", b"c"].map(|member| harness.add_set_member(member));
     for _ in 0..2 {
         harness.acknowledge_row(2);
         harness.commit_batch(true);
@@ -123,7 +123,7 @@ fn a_primary_sends_the_receipt_with_its_reply() {
 }
 
 #[test]
-fn a_forwarded_write_has_the_receipt_of_its_primary_or_counts_no_replica() {
+fn a_forwarded_write_has_the_receipt_of_its_primary_or_an_unknown_count_if_the_reply_is_lost() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(2));
     let (answered, lost) = (harness.rmw(&INCREMENT, (ONE, ONE)), harness.rmw(&INCREMENT, (ONE, ONE)));
     let (result, receipt) = (Ok(RmwReply::Integer(1)), Some(Receipt::finalized(2)));

@@ -238,7 +238,7 @@ fn if_an_acceptor_dies_the_coordinator_commits_with_the_third_replica() {
 }
 
 #[test]
-fn the_record_is_kept_for_a_participant_that_is_lost_after_it_has_prepared() {
+fn the_decision_is_kept_for_a_participant_that_disconnects_after_it_has_prepared() {
     let mut harness = Harness::new();
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.reply_prepared(3);
@@ -301,7 +301,7 @@ fn without_fallbacks_an_intent_in_doubt_fails_sloppy_reads_too() {
 }
 
 #[test]
-fn a_participant_with_a_small_part_waits_for_a_large_transaction() {
+fn a_participant_postpones_the_recovery_of_a_large_transaction_even_if_its_own_intent_is_small() {
     let mut harness = Harness::new();
     let (parts, quorum_mode, members) =
         (vec![part("small", &Record::ABSENT, true)], QuorumMode::Strict, Some(members()));
@@ -326,7 +326,7 @@ fn a_log_deletion_that_a_full_disk_rejects_is_retried() {
 }
 
 #[test]
-fn an_entry_with_a_partial_intent_persists_no_vote() {
+fn no_vote_is_persisted_for_a_partially_written_intent() {
     let mut harness = prepared_harness();
     // An intent is logged in numbered chunks. Renumber the only chunk from 1 to 2, so that the first chunk
     // appears to be missing.

@@ -65,7 +65,7 @@ fn a_cas_that_conflicts_everywhere_is_retried_after_a_quorum_read() {
 }
 
 #[test]
-fn a_cas_that_a_lost_replica_may_have_accepted_ends_in_a_timeout() {
+fn a_cas_that_a_disconnected_replica_may_have_accepted_ends_in_a_timeout() {
     let mut harness = Harness::new();
     let tag = harness.rmw(&SET_NX, LEVELS);
     harness.disconnect(2);
@@ -87,7 +87,7 @@ fn an_rmw_without_effect_reads_at_its_level_and_writes_nothing() {
 }
 
 #[test]
-fn the_written_version_is_after_the_one_read_even_if_that_lies_in_the_future() {
+fn an_rmw_writes_a_newer_version_than_it_read_even_if_the_read_version_is_in_the_future() {
     let mut harness = Harness::new();
     let future = value((super::WALL_CLOCK.0 + 3_600_000) << 16, b"future");
     harness.shell.record = Some(future.clone());
@@ -227,7 +227,7 @@ fn an_increment_goes_to_the_next_replica_only_if_it_was_never_sent() {
 }
 
 #[test]
-fn a_forwarded_rmw_has_a_later_deadline_than_its_primary() {
+fn a_forwarded_rmw_times_out_later_on_the_forwarding_node_than_on_the_primary() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(2));
     let tag = harness.rmw(&SET_NX, LEVELS);
     harness.advance_ms(2_400);

@@ -35,7 +35,7 @@ fn an_rpc_collects_the_replies_of_all_live_nodes() {
 }
 
 #[test]
-fn an_rpc_ends_without_the_replies_of_lost_or_slow_nodes() {
+fn an_rpc_ends_without_the_replies_of_disconnected_or_slow_nodes() {
     let mut harness = Harness::new();
     let tag = send_rpc(&mut harness, &[2, 3]);
     harness.disconnect(2);

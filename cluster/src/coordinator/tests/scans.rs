@@ -73,11 +73,11 @@ fn a_page_ends_where_the_shortest_reply_ends() {
     let mut harness = Harness::new();
     let tag = start_scan(&mut harness, 1, QUORUM);
     let all = page(&[key("a", 1), key("b", 1), key("c", 1)], None);
-    let (first, cut) = (all.keys[0].clone(), prefix(&all.keys[1]));
+    let (first, page_end) = (all.keys[0].clone(), prefix(&all.keys[1]));
     deliver_local_page(&mut harness, Some(all));
     let peer = harness.shell.sent[0].to.0;
-    reply_with_page(&mut harness, peer, page(std::slice::from_ref(&first), Some(cut)));
-    assert_eq!(harness.outcome(tag), scanned(&[first], &[], Some(cut)));
+    reply_with_page(&mut harness, peer, page(std::slice::from_ref(&first), Some(page_end)));
+    assert_eq!(harness.outcome(tag), scanned(&[first], &[], Some(page_end)));
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn a_replica_that_fails_or_does_not_advance_the_cursor_is_replaced() {
 }
 
 #[test]
-fn a_truncated_page_ends_the_scan_even_if_it_is_empty() {
+fn a_truncated_page_is_returned_with_its_cursor_even_if_it_is_empty() {
     let mut harness = Harness::new();
     let tag = start_scan(&mut harness, 10, ONE);
     deliver_local_page(&mut harness, Some(page(&[], Some(1 << 20))));
@@ -185,7 +185,7 @@ fn a_flush_version_exceeds_every_clock_and_is_stored_on_enough_members() {
 }
 
 #[test]
-fn a_flush_ends_only_after_the_coordinator_has_stored_it() {
+fn a_flush_ends_only_after_the_coordinator_has_stored_the_flush_version() {
     let mut harness = Harness::new();
     let tag = flush(&mut harness);
     for node in [2, 3] {

@@ -102,7 +102,7 @@ fn a_clock_read_returns_the_clock() {
 }
 
 #[test]
-fn the_page_limits_of_a_peer_are_clamped() {
+fn the_page_limits_in_the_scan_request_of_a_peer_are_clamped() {
     let mut harness = Harness::new();
     let range = ScanRange { db: 0, from: 3, end: u64::MAX, keys_max: u32::MAX, bytes_max: u32::MAX };
     receive(&mut harness, Message::Scan { request: REQUEST, range });
@@ -224,7 +224,7 @@ fn competing_primaries_do_not_deadlock() {
 }
 
 #[test]
-fn a_repeated_cas_waits_for_a_lock_holder_of_higher_priority() {
+fn a_cas_proposed_again_after_an_unknown_outcome_waits_even_for_a_lock_holder_of_higher_priority() {
     let mut harness = Harness::with_nodes(3, |replicas| replicas[0] == NodeId(1) && replicas[2] == NodeId(3));
     harness.forward_from(2, Rmw::Add { delta: 1 }, (Consistency::Quorum, Consistency::Quorum));
     receive_cas(&mut harness, &Record::ABSENT, CasMode::Resolve);

@@ -178,5 +178,5 @@ fn many_siblings_are_reported_to_the_shell_and_counted() {
         assert_eq!(harness.shell.sibling_alerts.len(), usize::from(count == SIBLINGS_WARN_THRESHOLD));
     }
     assert_eq!(harness.shell.sibling_alerts, [SiblingAlert::Many { siblings: SIBLINGS_WARN_THRESHOLD }]);
-    assert_eq!(harness.core.statistics().siblings_many, 1);
+    assert_eq!(harness.core.statistics().writes_with_many_siblings, 1);
 }

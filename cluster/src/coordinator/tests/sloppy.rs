@@ -36,7 +36,7 @@ impl Harness {
     }
 
     /// Whether `node` has no unanswered request from this node.
-    fn is_idle(&self, node: NodeId) -> bool {
+    fn has_no_requests(&self, node: NodeId) -> bool {
         self.requests(node.0).is_empty()
     }
 
@@ -64,7 +64,7 @@ fn while_all_replicas_are_alive_there_are_no_fallbacks_or_hints() {
     let (mut harness, ring_order) = harness();
     harness.set(b"v", ALL);
     assert!(harness.hints_sent(ring_order[1]).is_empty() && harness.hints_sent(ring_order[2]).is_empty());
-    assert!(harness.is_idle(ring_order[3]) && harness.shell.hints.is_empty());
+    assert!(harness.has_no_requests(ring_order[3]) && harness.shell.hints.is_empty());
     assert_eq!(harness.core.statistics().fallback_writes, 0);
 }
 
@@ -75,7 +75,7 @@ fn the_next_node_clockwise_is_the_fallback_and_counts_toward_the_quorum() {
     let tag = harness.set(b"v", ALL);
     assert_eq!(harness.hints_sent(ring_order[3]), [ring_order[1]]);
     assert!(harness.hints_sent(ring_order[2]).is_empty() && harness.shell.hints.is_empty());
-    assert!(harness.is_idle(ring_order[1]) && harness.is_idle(ring_order[4]));
+    assert!(harness.has_no_requests(ring_order[1]) && harness.has_no_requests(ring_order[4]));
     harness.commit_batch(true);
     harness.serve(ring_order[2].0, &Record::ABSENT);
     assert!(harness.is_pending(tag));
@@ -100,7 +100,7 @@ fn fallbacks_are_distinct_alive_and_in_ring_order() {
 }
 
 #[test]
-fn a_suspected_peer_counts_as_down_but_its_late_reply_still_counts() {
+fn a_suspected_peer_is_treated_as_down_but_its_reply_to_an_earlier_request_still_counts() {
     let (mut harness, ring_order) = harness();
     let tag = harness.set(b"v", ALL);
     harness.commit_batch(true);
@@ -109,12 +109,12 @@ fn a_suspected_peer_counts_as_down_but_its_late_reply_still_counts() {
     harness.serve(ring_order[1].0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     harness.set(b"v", QUORUM);
-    assert!(harness.is_idle(ring_order[1]));
+    assert!(harness.has_no_requests(ring_order[1]));
     assert_eq!(harness.hints_sent(ring_order[3]), [ring_order[1]]);
     assert!(!harness.core.live_peers().contains(&ring_order[1]));
     harness.core.clear_suspicion(ring_order[1]);
     harness.set(b"v", QUORUM);
-    assert!(!harness.is_idle(ring_order[1]));
+    assert!(!harness.has_no_requests(ring_order[1]));
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_strict_write_uses_no_fallback_and_stores_the_hint_on_a_replica() {
     let (mut harness, ring_order) = harness();
     harness.disconnect(ring_order[1].0);
     let tag = harness.set(b"v", STRICT);
-    assert!(harness.is_idle(ring_order[3]) && harness.hints_sent(ring_order[2]).is_empty());
+    assert!(harness.has_no_requests(ring_order[3]) && harness.hints_sent(ring_order[2]).is_empty());
     assert_eq!(harness.local_hints(), [ring_order[1]], "this node is the preferred hint holder");
     harness.commit_batch(true);
     harness.serve(ring_order[2].0, &Record::ABSENT);
@@ -199,7 +199,7 @@ fn a_hint_is_stored_at_the_deadline_for_a_replica_that_does_not_reply() {
     assert!(harness.shell.hints.is_empty());
     harness.advance_ms(2_000);
     assert_eq!(harness.local_hints(), [NodeId(3)]);
-    assert_eq!(harness.core.statistics().hints_late, 1);
+    assert_eq!(harness.core.statistics().hints_for_missing_acks, 1);
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn a_read_uses_fallbacks_only_when_too_few_replicas_are_alive() {
     harness.shell.record = Some(value(1, b"v"));
     harness.disconnect(ring_order[1].0);
     harness.read(QUORUM);
-    assert!(harness.is_idle(ring_order[3]) && !harness.is_idle(ring_order[2]));
+    assert!(harness.has_no_requests(ring_order[3]) && !harness.has_no_requests(ring_order[2]));
     harness.serve(ring_order[2].0, &value(1, b"v"));
     harness.disconnect(ring_order[2].0);
     let tag = harness.read(QUORUM);
@@ -302,10 +302,13 @@ fn a_read_at_level_one_is_not_hedged_to_a_fallback() {
     let tag = harness.read(ONE);
     harness.advance_ms(100);
     assert!(
-        !harness.is_idle(ring_order[1]) && !harness.is_idle(ring_order[2]),
+        !harness.has_no_requests(ring_order[1]) && !harness.has_no_requests(ring_order[2]),
         "the other replica is contacted"
     );
-    assert!(harness.is_idle(ring_order[3]) && harness.is_pending(tag), "the fallback is not contacted");
+    assert!(
+        harness.has_no_requests(ring_order[3]) && harness.is_pending(tag),
+        "the fallback is not contacted"
+    );
 }
 
 #[test]
@@ -362,7 +365,7 @@ fn a_non_replica_that_receives_an_rmw_acts_as_a_fallback_and_stores_a_hint() {
         harness.serve(ring_order[replica].0, &theirs);
     }
     assert_eq!(harness.local_hints(), [ring_order[2]]);
-    assert!(harness.is_idle(ring_order[2]) && harness.hints_sent(ring_order[0]).is_empty());
+    assert!(harness.has_no_requests(ring_order[2]) && harness.hints_sent(ring_order[0]).is_empty());
     harness.serve(ring_order[0].0, &theirs);
     let result = Ok(RmwReply::Integer(42));
     harness.commit_batch(true);
@@ -428,7 +431,7 @@ fn hints_from_peers_are_stored_unless_they_target_this_node() {
 }
 
 /// Starts the hinted handoff of the harness's key to the node `target`.
-fn replay(harness: &mut Harness, target: u64) -> Tag {
+fn start_handoff(harness: &mut Harness, target: u64) -> Tag {
     let (tag, name) = (harness.tag(), harness.key.clone());
     let key = KeyRef::new(0, name.as_bytes());
     harness.core.replay(&mut harness.shell, harness.now, tag, (NodeId(target), Hlc::ZERO), key);
@@ -464,7 +467,7 @@ fn a_handoff_of_a_large_collection_sends_only_the_missed_elements() {
 fn a_handoff_ends_when_the_target_has_the_record() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(5, b"v"));
-    let tag = replay(&mut harness, 2);
+    let tag = start_handoff(&mut harness, 2);
     let requests = harness.requests(2);
     let [(_, Message::Repair { record, .. })] = &requests[..] else { panic!("not sent: {requests:?}") };
     assert_eq!(*record, value(5, b"v"));
@@ -478,13 +481,13 @@ fn a_handoff_ends_when_the_target_has_the_record() {
 fn a_handoff_waits_for_the_disk_and_ends_immediately_for_an_absent_key() {
     let mut harness = Harness::new();
     harness.shell.record = None;
-    let tag = replay(&mut harness, 2);
+    let tag = start_handoff(&mut harness, 2);
     let ticket = harness.shell.disk_reads[0];
     harness.core.on_local_record(&mut harness.shell, harness.now, ticket, Some(value(5, b"v")));
     harness.serve(2, &Record::ABSENT);
     assert_eq!(harness.outcome(tag), Outcome::Replayed(value(5, b"v")));
     harness.shell.record = Some(Record::ABSENT);
-    let tag = replay(&mut harness, 2);
+    let tag = start_handoff(&mut harness, 2);
     assert_eq!(harness.outcome(tag), Outcome::Replayed(Record::ABSENT));
 }
 
@@ -493,16 +496,16 @@ fn a_handoff_fails_when_the_target_is_down_rejects_it_or_does_not_reply() {
     let mut harness = Harness::new();
     harness.shell.record = Some(value(5, b"v"));
     let failed = timeout(1, 0);
-    let tag = replay(&mut harness, 2);
+    let tag = start_handoff(&mut harness, 2);
     harness.reject(2);
     assert_eq!(harness.outcome(tag), failed);
-    let tag = replay(&mut harness, 2);
+    let tag = start_handoff(&mut harness, 2);
     harness.advance_ms(2_000);
     assert_eq!(harness.outcome(tag), failed);
-    let tag = replay(&mut harness, 3);
+    let tag = start_handoff(&mut harness, 3);
     harness.disconnect(3);
     assert_eq!(harness.outcome(tag), failed);
-    let tag = replay(&mut harness, 3);
+    let tag = start_handoff(&mut harness, 3);
     assert_eq!(harness.outcome(tag), unavailable(1, 0));
 }
 

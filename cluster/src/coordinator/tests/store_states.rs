@@ -19,29 +19,29 @@ fn disk_full(needed: usize, with_space: usize) -> Outcome {
 #[test]
 fn a_node_with_a_full_disk_receives_no_values_and_a_fallback_stores_its_hint() {
     let mut harness = Harness::with_nodes(4, |replicas| replicas[0] == NodeId(1));
-    let (owner, other) = (harness.replicas[1], harness.replicas[2]);
-    let fourth = (2..=4).map(NodeId).find(|node| !harness.replicas.contains(node)).unwrap();
-    harness.core.set_disk_full(owner, true);
+    let (full_replica, other) = (harness.replicas[1], harness.replicas[2]);
+    let fallback = (2..=4).map(NodeId).find(|node| !harness.replicas.contains(node)).unwrap();
+    harness.core.set_disk_full(full_replica, true);
     let tag = harness.set(b"v", QUORUM);
-    assert!(harness.requests(owner.0).is_empty());
-    let requests = harness.requests(fourth.0);
+    assert!(harness.requests(full_replica.0).is_empty());
+    let requests = harness.requests(fallback.0);
     let [(_, Message::Apply { hints, .. })] = &requests[..] else { panic!("{requests:?}") };
-    assert_eq!(hints.iter().collect::<Vec<_>>(), [owner]);
+    assert_eq!(hints.iter().collect::<Vec<_>>(), [full_replica]);
     harness.commit_batch(true);
     harness.serve(other.0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
     // The node with the full disk has missed that write, so reads use other replicas. That node still
     // receives deletions, which free space.
     harness.read(QUORUM);
-    assert!(harness.requests(owner.0).is_empty() && harness.requests(other.0).len() == 1);
+    assert!(harness.requests(full_replica.0).is_empty() && harness.requests(other.0).len() == 1);
     let (tag, name) = (harness.tag(), harness.key.clone());
     let key = KeyRef::new(0, name.as_bytes());
     harness.core.write(&mut harness.shell, harness.now, tag, key, None, None, QUORUM);
-    harness.serve(owner.0, &Record::ABSENT);
+    harness.serve(full_replica.0, &Record::ABSENT);
     assert!(harness.is_pending(tag), "the acknowledgment of a node with a full disk does not count");
-    harness.core.set_disk_full(owner, false);
+    harness.core.set_disk_full(full_replica, false);
     harness.set(b"w", QUORUM);
-    assert_eq!(harness.requests(owner.0).len(), 1);
+    assert_eq!(harness.requests(full_replica.0).len(), 1);
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn with_too_many_full_disks_writes_fail_but_reads_and_deletions_succeed() {
 }
 
 #[test]
-fn a_level_that_free_disk_space_would_not_satisfy_is_unavailable() {
+fn a_write_that_would_fail_even_with_free_disk_space_reports_unavailable() {
     let mut harness = Harness::new();
     harness.core.set_disk_full(NodeId(2), true);
     harness.disconnect(3);

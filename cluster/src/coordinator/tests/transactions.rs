@@ -134,7 +134,7 @@ impl Harness {
 }
 
 #[test]
-fn three_replicas_commit_in_two_rounds() {
+fn three_replicas_commit_in_two_round_trips() {
     let mut harness = Harness::new();
     let tag = harness.commit_transaction(harness.two_writes(&Record::ABSENT), None);
     harness.reply_prepared(2);
@@ -259,7 +259,7 @@ fn a_coordinator_with_a_full_disk_commits_with_the_other_replicas() {
 }
 
 #[test]
-fn a_replica_counts_once_it_has_acknowledged_each_key() {
+fn a_replica_counts_toward_the_write_level_only_after_it_has_acknowledged_every_key() {
     let mut harness = Harness::new();
     let (tag, parts) = (harness.tag(), harness.two_writes(&Record::ABSENT));
     harness.core.commit(&mut harness.shell, harness.now, tag, parts, (ONE, ONE), false, None);
@@ -294,7 +294,7 @@ fn replicas_that_reject_the_prepare_or_are_slow_receive_the_rows() {
 }
 
 #[test]
-fn keys_of_different_replicas_need_a_majority_of_each() {
+fn keys_on_different_nodes_each_need_a_majority_of_their_own_replicas() {
     let mut harness = Harness::with_nodes(6, |replicas| replicas.contains(&NodeId(1)));
     let ring = harness.core.env.ring.clone();
     let replicas = |key: &str| ring.replicas(KeyRef::new(0, key.as_bytes()).slot()).to_vec();
@@ -391,7 +391,7 @@ fn a_prepare_can_be_canceled_while_it_waits_for_a_lock_or_for_the_disk() {
 }
 
 #[test]
-fn a_transaction_that_advances_in_the_lock_queues_outlasts_one_timeout() {
+fn a_transaction_that_is_granted_an_awaited_lock_has_its_deadline_extended_once() {
     let mut harness = Harness::new();
     let timeout_ms = u64::try_from(harness.core.env.config.timeout.as_millis()).unwrap();
     let parts = harness.two_writes(&Record::ABSENT);

@@ -227,7 +227,7 @@ fn an_rmw_whose_deadline_passed_during_a_pause_of_the_primary_is_not_started() {
 }
 
 #[test]
-fn a_command_that_gets_its_lock_after_the_acceptor_has_timed_out_does_not_wait_for_it() {
+fn a_command_that_gets_its_lock_after_the_stall_timeout_does_not_wait_for_the_stalled_replica() {
     let mut harness = Harness::new();
     harness.disconnect(3);
     let tags = [(); 2].map(|()| harness.rmw(&APPEND, (QUORUM, QUORUM)));

@@ -82,7 +82,7 @@ fn a_timeout_reports_the_ack_count_and_late_replies_are_ignored() {
 }
 
 #[test]
-fn a_progress_notice_restarts_the_timeout_of_a_write() {
+fn an_in_progress_message_restarts_the_timeout_of_a_write() {
     let mut harness = Harness::new();
     let tag = harness.set(b"v", QUORUM);
     harness.commit_batch(true);

@@ -199,7 +199,7 @@ pub(crate) struct CommitOp {
     /// is granted a lock that it has waited for, which shows that it is making progress. It becomes
     /// `Some(false)` for good when the first deadline is reached, and is `None` before either event.
     may_extend_deadline: Option<bool>,
-    is_finished: bool,
+    has_reported_outcome: bool,
 }
 
 impl CommitOp {
@@ -226,7 +226,7 @@ impl CommitOp {
             row_requests: BTreeMap::new(),
             allowed_until: MonoMicros::default(),
             may_extend_deadline: None,
-            is_finished: false,
+            has_reported_outcome: false,
         }
     }
 
@@ -245,10 +245,10 @@ impl CommitOp {
                 return Err(failure);
             }
             let mut prepared = replicas.quorum(Consistency::Quorum);
-            part.is_validated =
+            part.needs_validation =
                 read.min(write) >= Consistency::Quorum && prepared.is_met_with(replicas.live_owners());
             let participants = match () {
-                () if part.is_validated => replicas.live_owners(),
+                () if part.needs_validation => replicas.live_owners(),
                 () if part.writes() && write >= Consistency::Quorum => replicas.live_contacts(),
                 () => 0,
             };
@@ -369,8 +369,8 @@ impl CommitOp {
     /// other replicas have the rows.
     fn finalize(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
         let Action::Finish(outcome) = action else { return action };
-        assert!(!self.is_finished, "a transaction reports its outcome only once");
-        self.is_finished = true;
+        assert!(!self.has_reported_outcome, "a transaction reports its outcome only once");
+        self.has_reported_outcome = true;
         // After a timeout, list elements that the transaction pushed may be stored on other replicas but not
         // on this node. This node must then switch to a new writer ID, the ID with which it labels the
         // elements that it pushes (see `CoordinatorConfig::writer_id`).
@@ -452,7 +452,7 @@ impl Operation for CommitOp {
     }
 
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.phase == Phase::Stale || self.is_finished && cx.now.mono >= self.allowed_until {
+        if self.phase == Phase::Stale || self.has_reported_outcome && cx.now.mono >= self.allowed_until {
             return Action::Remove;
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);

@@ -15,7 +15,7 @@ pub(super) struct KeyLocks {
     /// The hashes of the keys. A lock is identified by the hash of its key.
     hashes: Vec<u64>,
     /// The length of the prefix of `hashes` that is locked.
-    acquired: usize,
+    acquired_count: usize,
 }
 
 impl KeyLocks {
@@ -24,7 +24,7 @@ impl KeyLocks {
         let mut hashes: Vec<u64> = parts.map(|part| part.key().hash64()).collect();
         hashes.sort_unstable();
         hashes.dedup();
-        KeyLocks { hashes, acquired: 0 }
+        KeyLocks { hashes, acquired_count: 0 }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -42,12 +42,12 @@ impl KeyLocks {
         first_policy: WaitPolicy,
         rest_policy: WaitPolicy,
     ) -> LockResult {
-        while let Some(&hash) = self.hashes.get(self.acquired) {
-            let wait_policy = if self.acquired == 0 { first_policy } else { rest_policy };
+        while let Some(&hash) = self.hashes.get(self.acquired_count) {
+            let wait_policy = if self.acquired_count == 0 { first_policy } else { rest_policy };
             match cx.shell.lock(hash, cx.op, LockRequest { rank, wait_policy }) {
-                LockResult::Acquired => self.acquired += 1,
-                LockResult::Rejected if self.acquired > 0 => {
-                    let rejected_index = self.acquired;
+                LockResult::Acquired => self.acquired_count += 1,
+                LockResult::Rejected if self.acquired_count > 0 => {
+                    let rejected_index = self.acquired_count;
                     self.release(cx.shell);
                     self.hashes.swap(0, rejected_index);
                 }
@@ -59,22 +59,22 @@ impl KeyLocks {
 
     /// Records that the lock that the transaction was waiting for has been granted.
     pub(super) fn on_granted(&mut self) {
-        self.acquired += 1;
+        self.acquired_count += 1;
     }
 
     /// Whether the keys of all `parts` are locked.
     pub(super) fn covers(&self, parts: &[Part]) -> bool {
-        let locked: BTreeSet<u64> = self.hashes.iter().take(self.acquired).copied().collect();
+        let locked: BTreeSet<u64> = self.hashes.iter().take(self.acquired_count).copied().collect();
         parts.iter().all(|part| locked.contains(&part.key().hash64()))
     }
 
     /// Removes the keys that are not locked from the list.
     pub(super) fn retain_acquired(&mut self) {
-        self.hashes.truncate(self.acquired);
+        self.hashes.truncate(self.acquired_count);
     }
 
     pub(super) fn release(&mut self, shell: &mut dyn Shell) {
-        let acquired = std::mem::take(&mut self.acquired);
-        self.hashes.iter().take(acquired).for_each(|hash| shell.unlock(*hash));
+        let acquired_count = std::mem::take(&mut self.acquired_count);
+        self.hashes.iter().take(acquired_count).for_each(|hash| shell.unlock(*hash));
     }
 }

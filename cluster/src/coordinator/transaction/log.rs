@@ -126,7 +126,7 @@ impl TransactionTable {
     /// deleted value.
     ///
     /// Returns the maximum timestamp if there is no intent, and [`Hlc::ZERO`] if the log is malformed.
-    pub(crate) fn oldest_logged_row(store: &Store) -> Result<Hlc, StorageError> {
+    pub(crate) fn oldest_logged_timestamp(store: &Store) -> Result<Hlc, StorageError> {
         let Ok(table) = TransactionTable::load(store.transaction_log()?) else { return Ok(Hlc::ZERO) };
         let state = table.lock();
         let parts = state.entries.values().flat_map(|entry| &entry.intent).flat_map(|intent| &intent.parts);
@@ -146,7 +146,7 @@ impl LoggedTransaction {
         if self.has_last_chunk && self.chunks == self.last_index {
             let Intent { members, parts, .. } = Intent::decode(&self.intent)?;
             entry.members = members.ok_or(Malformed)?;
-            entry.intent = Some(HeldIntent { parts, locks: KeyLocks::default(), unlogged: None });
+            entry.intent = Some(HeldIntent { parts, locks: KeyLocks::default(), unlogged_bytes: None });
         }
         if let Some(value) = self.record {
             let mut value = Reader::new(&value);

@@ -207,9 +207,10 @@ impl Environment {
             return Steps { logs_record, ..Steps::default() };
         };
         let (logs_intent, applies_rows) =
-            (intent.unlogged.is_some(), record.decision == Some(Decision::Commit));
-        let is_large = intent.unlogged.as_ref().is_some_and(|bytes| bytes.len() >= self.config.large_bytes)
-            || applies_rows && intent.parts.iter().any(|part| self.is_large(part));
+            (intent.unlogged_bytes.is_some(), record.decision == Some(Decision::Commit));
+        let is_large =
+            intent.unlogged_bytes.as_ref().is_some_and(|bytes| bytes.len() >= self.config.large_bytes)
+                || applies_rows && intent.parts.iter().any(|part| self.is_large(part));
         match is_large {
             true if logs_intent => Steps { logs_intent, ..Steps::default() },
             true if logs_record => Steps { logs_record, ..Steps::default() },
@@ -245,7 +246,7 @@ impl Environment {
             return 0;
         }
         self.delete_obsolete_log_entries(shell);
-        if let Some(HeldIntent { unlogged: Some(bytes), .. }) =
+        if let Some(HeldIntent { unlogged_bytes: Some(bytes), .. }) =
             entry.intent.as_ref().filter(|_| steps.logs_intent)
         {
             entry.logged_chunks = 0;
@@ -339,7 +340,7 @@ impl Entry {
     /// Records that the steps of `write` have been stored.
     fn on_written(&mut self, write: &PendingWrite) {
         if let Some(intent) = self.intent.as_mut().filter(|_| write.steps.logs_intent) {
-            intent.unlogged = None;
+            intent.unlogged_bytes = None;
         }
         if write.steps.logs_record {
             debug_assert!(write.record.promised >= self.record.promised, "promised ballots never decrease");

@@ -44,8 +44,9 @@ pub(super) enum Validation {
 /// superseded, and its coordinator resends it with a newer version.
 pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorum_mode: QuorumMode) -> Option<Validation> {
     let (key, table) = (part.key(), &cx.env.config.transactions);
-    if let Some(reason) =
-        table.conflict(key.hash64(), part.writes(), quorum_mode, cx.now.mono).filter(|_| part.is_validated)
+    if let Some(reason) = table
+        .conflict(key.hash64(), part.writes(), quorum_mode, cx.now.mono)
+        .filter(|_| part.needs_validation)
     {
         return Some(Validation::Failed(reason));
     }
@@ -82,9 +83,9 @@ impl Coordinator {
         let Some(intent) = intent.filter(|_| self.overload_error().is_none()) else {
             return shell.respond(link, &Message::Failed { request, reason: Reason::Overloaded });
         };
-        let locks = KeyLocks::of(intent.parts.iter().filter(|part| part.is_validated));
-        let encoded = if intent.members.is_some() { bytes.to_vec() } else { Vec::new() };
-        let prepare = PrepareOp { link, request, intent, encoded, locks, validating_index: None };
+        let locks = KeyLocks::of(intent.parts.iter().filter(|part| part.needs_validation));
+        let encoded_intent = if intent.members.is_some() { bytes.to_vec() } else { Vec::new() };
+        let prepare = PrepareOp { link, request, intent, encoded_intent, locks, validating_index: None };
         self.begin(
             shell,
             now,
@@ -120,7 +121,7 @@ pub(crate) struct PrepareOp {
     link: LinkId,
     request: RequestId,
     intent: Intent,
-    encoded: Vec<u8>,
+    encoded_intent: Vec<u8>,
     locks: KeyLocks,
     /// The index of the part being validated; `None` while waiting for a lock.
     validating_index: Option<usize>,
@@ -144,7 +145,7 @@ impl PrepareOp {
     /// transaction.
     fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
         let parts = self.intent.parts.iter().enumerate().skip(first);
-        for (index, part) in parts.filter(|(_, part)| part.is_validated) {
+        for (index, part) in parts.filter(|(_, part)| part.needs_validation) {
             self.validating_index = Some(index);
             match validate(cx, part, self.intent.quorum_mode) {
                 Some(Validation::Unchanged) => {}
@@ -166,7 +167,8 @@ impl PrepareOp {
         }
         let timing = cx.env.new_timing(cx.now.mono, self.intent.total_bytes as usize);
         let (parts, locks) = (std::mem::take(&mut self.intent.parts), std::mem::take(&mut self.locks));
-        let intent = HeldIntent { parts, locks, unlogged: Some(std::mem::take(&mut self.encoded)) };
+        let intent =
+            HeldIntent { parts, locks, unlogged_bytes: Some(std::mem::take(&mut self.encoded_intent)) };
         if let Some(rejected) =
             cx.env.register_transaction(cx.now.mono, id, Entry::new(members, Some(intent), timing))
         {

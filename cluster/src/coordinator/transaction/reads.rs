@@ -29,7 +29,7 @@ pub(super) struct BlockedRead {
     quorum_mode: QuorumMode,
     /// The sequence number of the newest entry in the transaction table when the read arrived. The read does
     /// not wait for later entries.
-    last_entry: u64,
+    last_entry_sequence: u64,
 }
 
 impl Environment {
@@ -50,7 +50,7 @@ impl Environment {
         if level.consistency > Consistency::One && table.may_block(key.hash64()) {
             let state = table.lock();
             if state.blocking(key.hash64(), false).next().is_some() {
-                let (key, quorum_mode, last_entry) =
+                let (key, quorum_mode, last_entry_sequence) =
                     (KeyBuf::of(key), level.quorum_mode, state.inserted_count);
                 if self.transaction_state.blocked_reads.is_empty() {
                     self.transaction_state.retry_reads_at = now + RETRY_INTERVAL;
@@ -59,7 +59,7 @@ impl Environment {
                     ticket,
                     key,
                     quorum_mode,
-                    last_entry,
+                    last_entry_sequence,
                 });
                 return None;
             }
@@ -75,7 +75,7 @@ impl Coordinator {
         for read in std::mem::take(&mut self.env.transaction_state.blocked_reads) {
             let state = self.env.config.transactions.lock();
             let earlier = state.blocking(read.key.key().hash64(), false).filter(|entry| {
-                entry.sequence <= read.last_entry && entry.timing.applies_to(read.quorum_mode)
+                entry.sequence <= read.last_entry_sequence && entry.timing.applies_to(read.quorum_mode)
             });
             let in_doubt_at = earlier.map(|entry| entry.timing.in_doubt_at).max();
             drop(state);

@@ -33,7 +33,7 @@ use crate::transaction::{TransactionId, TransactionMembers};
 /// empty.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Nodes start recovery one after another at this interval, so that their ballots rarely compete.
-const STAGGER: Duration = Duration::from_millis(40);
+const STAGGER_INTERVAL: Duration = Duration::from_millis(40);
 /// The longest delay before a node starts recovery, as a multiple of [`STAGGER_INTERVAL`].
 const STAGGER_STEPS_MAX: usize = 6;
 /// The pause after the first failed attempt. It doubles up to [`BACKOFF_DOUBLINGS_MAX`] times.
@@ -123,7 +123,7 @@ impl Environment {
     fn stagger_delay(&self, members: &TransactionMembers) -> Duration {
         let earlier_nodes =
             members.nodes.iter().filter(|&&node| node < self.config.node && self.is_alive(node)).count();
-        STAGGER * u32::try_from(earlier_nodes.min(STAGGER_STEPS_MAX)).unwrap_or_default()
+        STAGGER_INTERVAL * u32::try_from(earlier_nodes.min(STAGGER_STEPS_MAX)).unwrap_or_default()
     }
 
     /// Updates the timeouts of `entry`, and releases its locks if the transaction is in doubt. Returns a
@@ -190,7 +190,7 @@ impl Environment {
             round: PROMISING,
             awaited: Vec::new(),
             skipped,
-            has_failed: false,
+            has_missing_ack: false,
         })
     }
 }
@@ -255,7 +255,7 @@ pub(crate) struct RecoveryOp {
     /// The nodes that have left the cluster, and need not acknowledge the decision.
     skipped: Vec<NodeId>,
     /// Whether some node has failed to acknowledge the decision.
-    has_failed: bool,
+    has_missing_ack: bool,
 }
 
 impl RecoveryOp {
@@ -301,7 +301,7 @@ impl RecoveryOp {
         self.awaited.swap_remove(position);
         let reply = if let Content::Voted(reply) = *content { Some(reply) } else { None };
         if self.round == ANNOUNCING {
-            self.has_failed |=
+            self.has_missing_ack |=
                 !matches!(reply, Some(PaxosReply::Decided(_))) && !self.skipped.contains(&from);
         } else if let Some(index) = self.members.acceptors.iter().position(|&node| node == from) {
             self.proposer.on_reply(index, reply);
@@ -352,7 +352,7 @@ impl RecoveryOp {
     }
 
     fn finish(&self, cx: &mut Context<'_>) -> Action {
-        if !self.has_failed {
+        if !self.has_missing_ack {
             cx.forget_transaction(self.id, self.members.nodes.iter().copied());
         }
         Action::Remove

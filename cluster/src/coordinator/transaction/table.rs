@@ -78,7 +78,7 @@ pub(super) struct HeldIntent {
     pub(super) parts: Vec<Part>,
     pub(super) locks: KeyLocks,
     /// The encoded intent, until it has been written to the log.
-    pub(super) unlogged: Option<Vec<u8>>,
+    pub(super) unlogged_bytes: Option<Vec<u8>>,
 }
 
 /// The timeouts and recovery state of an entry.
@@ -156,7 +156,7 @@ impl TransactionTable {
             // lock queue. The writer waits in its quorum read of the key instead. Such an intent must
             // therefore block reads of all its keys, including those that it does not write.
             let has_no_locks = intent.locks.is_empty();
-            for part in intent.parts.iter().filter(|part| part.is_validated) {
+            for part in intent.parts.iter().filter(|part| part.needs_validation) {
                 let (hash, blocks_reads) = (part.key().hash64(), part.writes() || has_no_locks);
                 *state.blocked_keys.entry((hash, id)).or_insert_with(|| {
                     self.bucket(hash).fetch_add(1, Ordering::SeqCst);

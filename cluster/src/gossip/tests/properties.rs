@@ -82,8 +82,8 @@ proptest! {
         let mut bytes = encoded(&message);
         let cut = cut.index(bytes.len());
         prop_assert!(GossipMessage::decode(&bytes[..cut]).is_err());
-        let at = corruption.0.index(bytes.len());
-        bytes[at] ^= corruption.1;
+        let index = corruption.0.index(bytes.len());
+        bytes[index] ^= corruption.1;
         if let Ok(message) = GossipMessage::decode(&bytes) {
             let mut nodes = nodes(3);
             nodes[0].receive(START, id(2), &message, &mut Vec::new());
@@ -259,8 +259,8 @@ fn unknown_entry_kinds_are_relayed() {
     nodes[0].members.own_mut().entries.publish(vec![(200, b"a future entry".to_vec())]);
     exchange(&mut nodes, 0, 1, START);
     exchange(&mut nodes, 1, 2, START);
-    let at = nodes[2].members.find(0, id(1)).unwrap();
-    assert_eq!(nodes[2].members.get(at).unwrap().entries.value(200), Some(&b"a future entry"[..]));
+    let index = nodes[2].members.find(0, id(1)).unwrap();
+    assert_eq!(nodes[2].members.get(index).unwrap().entries.value(200), Some(&b"a future entry"[..]));
 }
 
 #[test]

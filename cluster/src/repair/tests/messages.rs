@@ -22,7 +22,7 @@ fn range() -> impl Strategy<Value = PrefixRange> {
     })
 }
 
-fn entry() -> impl Strategy<Value = KeyRecord> {
+fn key_record() -> impl Strategy<Value = KeyRecord> {
     let bytes = || prop::collection::vec(any::<u8>(), 0..40);
     let value = prop::option::of(bytes());
     (any::<u8>(), bytes(), version(), value).prop_map(|(db, key, version, value)| {
@@ -55,7 +55,7 @@ fn work() -> impl Strategy<Value = RepairWork> {
             .prop_map(RepairWork::Digests),
         short_vec(range()).prop_map(RepairWork::Keys),
         short_vec(request).prop_map(RepairWork::Fetch),
-        short_vec(entry()).prop_map(RepairWork::Merge),
+        short_vec(key_record()).prop_map(RepairWork::Merge),
         short_vec((0..SLOTS, any::<u64>().prop_map(Hlc))).prop_map(RepairWork::Mark),
     ]
 }
@@ -71,10 +71,11 @@ fn output() -> impl Strategy<Value = WorkOutput> {
     prop_oneof![
         short_vec(sum).prop_map(WorkOutput::Digests),
         (short_vec(short_vec(key)), page_end()).prop_map(|(lists, next)| WorkOutput::Keys { lists, next }),
-        (short_vec(entry()), page_end()).prop_map(|(entries, next)| WorkOutput::Records { entries, next }),
+        (short_vec(key_record()), page_end())
+            .prop_map(|(entries, next)| WorkOutput::Records { entries, next }),
         short_vec(any::<u16>()).prop_map(WorkOutput::Merged),
         short_vec(any::<u64>()).prop_map(BucketDigests).prop_map(WorkOutput::BucketDigests),
-        (prop::option::of(entry()), prop::option::of(element()))
+        (prop::option::of(key_record()), prop::option::of(element()))
             .prop_map(|(entry, next)| WorkOutput::Elements { entry, next }),
         Just(WorkOutput::Marked),
     ]
@@ -147,7 +148,7 @@ proptest! {
 /// A request may ask for only a limited amount of work. The decoder also rejects a split into zero subranges,
 /// and key hashes that are not in ascending order.
 #[test]
-fn requests_that_exceed_the_step_limits_are_rejected() {
+fn oversized_or_invalid_requests_are_rejected() {
     let whole = PrefixRange { from: 0, end: PREFIX_END };
     let oversized = [
         RepairWork::Digests(vec![Split { range: whole, parts: 17 }]),

@@ -23,9 +23,9 @@ use world::{Node, World, ring, scramble, version};
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// A two-node cluster in which both nodes have the same keys. `key_count` is the number of keys.
-fn two_nodes_in_sync(keys: usize) -> World {
+fn two_nodes_in_sync(key_count: usize) -> World {
     let mut world = World::new(2, 2);
-    for n in 0..keys {
+    for n in 0..key_count {
         world.put(&[1, 2], &format!("key-{n}"), &[7; 32], version(1_000, 1));
     }
     world
@@ -111,9 +111,9 @@ fn an_empty_node_receives_all_rows_in_bounded_steps() {
 
 /// Counts the rows sent to an empty node whose two peers both hold the same `key_count` keys. The second peer
 /// becomes reachable `delay` after the first.
-fn rows_sent_to_empty_node(keys: u64, delay: Duration) -> u64 {
+fn rows_sent_to_empty_node(key_count: u64, delay: Duration) -> u64 {
     let mut world = World::new(3, 3);
-    for n in 0..keys {
+    for n in 0..key_count {
         world.put(&[1, 2], &format!("key-{n}"), &[7; 32], version(1_000, 1));
     }
     world.down = vec![NodeId(2)];
@@ -127,16 +127,16 @@ fn rows_sent_to_empty_node(keys: u64, delay: Duration) -> u64 {
 
 #[test]
 fn missing_rows_are_rarely_received_from_two_peers() {
-    let keys = 30_000;
+    let key_count = 30_000;
     // The whole transfer takes 0.3 s. With these delays, the two sessions either start together, or the later
     // one comes close to the slots that the earlier one is comparing.
     let rows = [0, 60, 130, 170, 220, 260].map(Duration::from_millis).map(|delay| {
-        let rows = rows_sent_to_empty_node(keys, delay);
-        assert!(rows <= keys * 6 / 5, "{rows} rows for {keys} missing keys, delay {delay:?}");
+        let rows = rows_sent_to_empty_node(key_count, delay);
+        assert!(rows <= key_count * 6 / 5, "{rows} rows for {key_count} missing keys, delay {delay:?}");
         rows
     });
     let mean = rows.iter().sum::<u64>() / rows.len() as u64;
-    assert!(mean <= keys * 11 / 10, "{mean} rows on average for {keys} missing keys");
+    assert!(mean <= key_count * 11 / 10, "{mean} rows on average for {key_count} missing keys");
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn recently_verified_slots_are_skipped_after_a_restart() {
 }
 
 #[test]
-fn times_count_as_verified_only_once_they_are_saved() {
+fn slots_count_as_verified_only_once_their_times_are_saved() {
     let mut world = two_nodes_in_sync(10);
     [1, 2].into_iter().for_each(|id| world.node(id).fail_saves());
     world.run_for(Duration::from_secs(40));
@@ -414,7 +414,7 @@ fn marked_slots_are_repaired_promptly_and_their_marks_cleared() {
 }
 
 #[test]
-fn marks_wait_until_all_replicas_are_up() {
+fn marked_slots_are_not_repaired_until_all_replicas_are_up() {
     let mut world = World::new(3, 3);
     world.run_for(MINUTE);
     world.down = vec![NodeId(3)];
@@ -511,7 +511,7 @@ fn orphan_handoff_does_not_wait_for_an_expired_member() {
 }
 
 #[test]
-fn a_non_replica_is_rejected_and_a_ring_change_aborts_sessions() {
+fn requests_from_a_non_replica_are_rejected_until_the_rings_agree() {
     let mut world = World::new(4, 2);
     for n in 0..2_000 {
         let key = format!("key-{n}");

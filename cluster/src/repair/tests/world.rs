@@ -21,7 +21,7 @@ use crate::time::{MonoMicros, UnixMillis};
 /// Message latency, in microseconds.
 const LATENCY_US: u64 = 500;
 /// The simulated duration of one operation on a store ([`RepairWork`]), in microseconds.
-const STEP_US: u64 = 200;
+const WORK_US: u64 = 200;
 /// The wall clock when the monotonic clock is 0.
 const WALL_MS: u64 = 1_000_000;
 
@@ -144,14 +144,14 @@ impl World {
     /// Advances the simulation by `duration`.
     pub(super) fn run_for(&mut self, duration: Duration) {
         let end = self.now + duration;
-        let mut step_at = self.now;
+        let mut tick_at = self.now;
         while self.now < end {
             let next = self.events.keys().next().map_or(u64::MAX, |&(at, _)| at);
-            self.now = MonoMicros(next.min(step_at.0)).max(self.now);
-            if self.now >= step_at {
-                self.step_all();
-                let waits = self.nodes.values().map(|node| node.core.next_step_delay());
-                step_at = self.now + waits.min().unwrap_or_default();
+            self.now = MonoMicros(next.min(tick_at.0)).max(self.now);
+            if self.now >= tick_at {
+                self.tick_all();
+                let delays = self.nodes.values().map(|node| node.core.next_tick_delay());
+                tick_at = self.now + delays.min().unwrap_or_default();
             }
             while let Some(entry) = self.events.first_entry()
                 && entry.key().0 <= self.now.0
@@ -185,7 +185,7 @@ impl World {
         self.nodes.values().any(is_busy)
     }
 
-    fn step_all(&mut self) {
+    fn tick_all(&mut self) {
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         for &id in &ids {
             let (now, wall) = (self.now, self.wall());
@@ -199,7 +199,7 @@ impl World {
                     node.core.peer_up(peer);
                 }
             }
-            node.core.step(now, node.clock.stamp(wall), &mut effects);
+            node.core.tick(now, node.clock.stamp(wall), &mut effects);
             self.perform(id, effects);
         }
     }
@@ -249,7 +249,7 @@ impl World {
                     }
                 }
                 RepairEffect::Work { work_id, work } => {
-                    self.schedule(STEP_US, Event::Work { node: id, work_id, work });
+                    self.schedule(WORK_US, Event::Work { node: id, work_id, work });
                 }
                 RepairEffect::ReadMarks => {
                     let node = self.nodes.get_mut(&id).unwrap();

@@ -304,7 +304,7 @@ fn a_plain_value_outside_the_context_remains_as_a_sibling() {
 }
 
 #[test]
-fn a_context_from_before_a_set_does_not_replace_it() {
+fn a_context_from_before_a_plain_set_does_not_cover_its_value() {
     let mut key = SingleWriter::default();
     key.put(b"", b"first");
     let context = key.context();
@@ -370,7 +370,7 @@ fn expired_siblings_are_hidden_and_removed_by_the_next_write() {
 }
 
 #[test]
-fn many_siblings_raise_an_alert_and_too_many_are_merged() {
+fn many_siblings_raise_an_alert_and_at_the_limit_only_the_newest_is_kept() {
     let mut key = SingleWriter::default();
     for count in 1..SIBLINGS_MAX {
         let sibling_alert = key.put(b"", count.to_string().as_bytes()).sibling_alert;
@@ -378,18 +378,18 @@ fn many_siblings_raise_an_alert_and_too_many_are_merged() {
         assert_eq!((sibling_alert, key.values().len()), (expected, count));
     }
     let effect = key.put(b"", b"last");
-    assert_eq!(effect.sibling_alert, Some(SiblingAlert::Merged { dropped: SIBLINGS_MAX - 1 }));
+    assert_eq!(effect.sibling_alert, Some(SiblingAlert::OnlyNewestKept { dropped: SIBLINGS_MAX - 1 }));
     assert_eq!(key.values(), [b"last"]);
 }
 
 #[test]
-fn siblings_over_the_size_limit_are_merged_and_an_oversized_value_is_rejected() {
+fn over_the_size_limit_only_the_newest_sibling_is_kept_and_an_oversized_value_is_rejected() {
     let mut key = SingleWriter::default();
     let long = vec![b'x'; SIBLING_BYTES_MAX];
     for _ in 0..SIBLINGS_BYTES_MAX / SIBLING_BYTES_MAX {
         assert_eq!(key.put(b"", &long).sibling_alert, None);
     }
-    assert_eq!(key.put(b"", b"y").sibling_alert, Some(SiblingAlert::Merged { dropped: 4 }));
+    assert_eq!(key.put(b"", b"y").sibling_alert, Some(SiblingAlert::OnlyNewestKept { dropped: 4 }));
     assert_eq!(key.values(), [b"y"]);
     let longer = vec![b'x'; SIBLING_BYTES_MAX + 1];
     let set = Rmw::SetSibling { context: b"", value: &longer, expiry: None };

@@ -232,5 +232,5 @@ fn downtimes_round_trip_and_malformed_records_are_rejected() {
     // Once the member is up again, it is removed from the persisted record.
     world.start(3);
     world.run_for(STEP);
-    assert_eq!(world.saved[&NodeId(1)], [VERSION, 0, 0]);
+    assert_eq!(world.saved[&NodeId(1)], [FORMAT, 0, 0]);
 }

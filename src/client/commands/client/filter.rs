@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn list_parses_all_its_forms() {
+    fn all_forms_of_client_list_are_parsed() {
         let parse = |line: &str| ListFilter::parse(line.split_whitespace().collect::<OwnedArgs>().args());
         assert_eq!(parse("CLIENT LIST"), Ok(ListFilter::All));
         assert_eq!(parse("CLIENT LIST type pubsub"), Ok(ListFilter::ClientKind(ClientKind::Pubsub)));

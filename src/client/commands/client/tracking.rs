@@ -36,7 +36,7 @@ const MODE_SWITCH: CommandError = CommandError::text(
     "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and then re-enabling it with a \
      different mode.",
 );
-const NO_MODE: CommandError = CommandError::text(
+const CACHING_NEEDS_OPTIN_OR_OPTOUT: CommandError = CommandError::text(
     "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
 );
 const ONLY_OPTIN: CommandError =
@@ -211,8 +211,11 @@ impl TrackingOptions {
 
 /// `CLIENT CACHING YES|NO`.
 pub fn caching(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
-    let tracking =
-        settings.tracking.as_mut().filter(|tracking| tracking.mode != TrackingMode::All).ok_or(NO_MODE)?;
+    let tracking = settings
+        .tracking
+        .as_mut()
+        .filter(|tracking| tracking.mode != TrackingMode::All)
+        .ok_or(CACHING_NEEDS_OPTIN_OR_OPTOUT)?;
     let is_cached = parse_switch(args.arg(2), "yes", "no")?;
     match tracking.mode {
         TrackingMode::OptOut if is_cached => Err(ONLY_OPTIN),
@@ -322,17 +325,17 @@ mod tests {
         let cache = |settings: &mut SessionSettings, arg| {
             caching(settings, args(&format!("CLIENT CACHING {arg}")).args())
         };
-        assert_eq!(cache(&mut settings, "yes"), Err(NO_MODE));
+        assert_eq!(cache(&mut settings, "yes"), Err(CACHING_NEEDS_OPTIN_OR_OPTOUT));
         track(&mut settings, "ON OPTIN").unwrap();
         assert_eq!(cache(&mut settings, "no"), Err(ONLY_OPTOUT));
         assert_eq!(cache(&mut settings, "YES"), Ok(Reply::Ok));
         let tracking = settings.tracking.as_mut().unwrap();
-        assert_eq!([tracking.is_next_cached(), tracking.is_next_cached()], [true, false]);
+        assert_eq!([tracking.take_caching_decision(), tracking.take_caching_decision()], [true, false]);
         track(&mut settings, "OFF").unwrap();
         track(&mut settings, "ON OPTOUT").unwrap();
         assert_eq!(cache(&mut settings, "yes"), Err(ONLY_OPTIN));
         assert_eq!(cache(&mut settings, "NO"), Ok(Reply::Ok));
         let tracking = settings.tracking.as_mut().unwrap();
-        assert_eq!([tracking.is_next_cached(), tracking.is_next_cached()], [false, true]);
+        assert_eq!([tracking.take_caching_decision(), tracking.take_caching_decision()], [false, true]);
     }
 }

@@ -23,7 +23,7 @@ use view::{AdvertisedCluster, AdvertisedNode};
 
 /// `CLUSTER INFO`.
 pub fn info(cx: &ImmediateContext<'_>) -> Reply {
-    render::info(&view(cx), cx.node.clock.is_trusted() && cx.node.has_users.load(Ordering::Relaxed))
+    render::info(&view(cx), cx.node.clock.is_trusted() && cx.node.are_users_loaded.load(Ordering::Relaxed))
 }
 
 /// `CLUSTER NODES`.

@@ -90,7 +90,7 @@ pub fn info(view: &AdvertisedCluster, is_ready: bool) -> Reply {
          cluster_my_epoch:{}\r\n",
         if view.is_ok() && is_ready { "ok" } else { "fail" },
         health.assigned,
-        health.ok,
+        health.majority,
         health.minority,
         health.lost,
         view.nodes.len(),

@@ -60,10 +60,10 @@ impl AdvertisedCluster {
         nodes.sort_by_key(|node| node.id);
         let mut ranges: Vec<AdvertisedRange> = Vec::new();
         for slot in 0..SLOTS {
-            let Some(owner) = owner(&nodes, ring, slot) else { continue };
+            let Some(assigned_node) = assigned_node(&nodes, ring, slot) else { continue };
             match ranges.last_mut() {
-                Some(range) if range.node == owner && range.last + 1 == slot => range.last = slot,
-                _ => ranges.push(AdvertisedRange { first: slot, last: slot, node: owner }),
+                Some(range) if range.node == assigned_node && range.last + 1 == slot => range.last = slot,
+                _ => ranges.push(AdvertisedRange { first: slot, last: slot, node: assigned_node }),
             }
         }
         for range in &ranges {
@@ -87,7 +87,7 @@ impl AdvertisedCluster {
 }
 
 /// The node to which `slot` is assigned, as an index into `nodes`, which must be sorted by ID.
-fn owner(nodes: &[AdvertisedNode], ring: &Ring, slot: Slot) -> Option<usize> {
+fn assigned_node(nodes: &[AdvertisedNode], ring: &Ring, slot: Slot) -> Option<usize> {
     let replica = ring.replicas(slot).iter().copied().find(|id| is_up(nodes, *id));
     position(nodes, replica.or_else(|| ring.fallbacks(slot).find(|id| is_up(nodes, *id)))?)
 }
@@ -155,14 +155,14 @@ pub(super) mod tests {
         }
         assert!(view.node(NodeId(2)).unwrap().ranges.is_empty());
         assert!(view.is_ok());
-        assert_eq!(view.health.ok, u32::from(SLOTS));
+        assert_eq!(view.health.majority, u32::from(SLOTS));
     }
 
     #[test]
     fn adjacent_slots_of_one_node_are_one_range() {
         let (view, _) = view(3, &[2, 3]);
         assert_eq!(view.ranges, [AdvertisedRange { first: 0, last: SLOTS - 1, node: 0 }]);
-        assert_eq!((view.health.ok, view.health.minority), (0, 16384));
+        assert_eq!((view.health.majority, view.health.minority), (0, 16384));
         assert!(!view.is_ok());
     }
 

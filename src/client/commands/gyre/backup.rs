@@ -37,7 +37,8 @@ const CONNECTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// file.
 pub async fn backup(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if let Some(user) = cx.restrictions()
-        && !table::resolve(args.args()).is_ok_and(|command| user.may_read_all(command, args.args()))
+        && !table::resolve(args.args())
+            .is_ok_and(|command| user.may_run_and_read_all_keys(command, args.args()))
     {
         return Err(CommandError::text("NOPERM a backup requires permission to read all keys"));
     }

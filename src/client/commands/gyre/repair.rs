@@ -22,7 +22,7 @@ pub fn reply(node: &Node) -> Reply {
         ("rate", number(u64::from(config.repair_rate))),
         (
             "oldest-unverified-seconds",
-            oldest_seconds(status, now, node.started_at).map_or(Reply::Null, number),
+            oldest_unverified_seconds(status, now, node.started_at).map_or(Reply::Null, number),
         ),
         ("oldest-unverified-slot", oldest.map_or(Reply::Null, |(_, slot)| number(u64::from(slot)))),
         ("marked-slots", number(status.marked as u64)),
@@ -34,7 +34,7 @@ pub fn reply(node: &Node) -> Reply {
         ("bytes-received", number(totals.bytes_received)),
         ("ranges-compared", number(totals.ranges_compared)),
         ("keys-compared", number(totals.keys_compared)),
-        ("steps-served", number(totals.served)),
+        ("steps-served", number(totals.steps_served)),
         ("steps-waiting", number(status.waiting as u64)),
         ("orphaned-slots-handed-off", number(totals.orphaned_slots)),
         ("tree-keys", number(tree.keys)),
@@ -46,7 +46,7 @@ pub fn reply(node: &Node) -> Reply {
 
 /// Seconds since the least recently verified slot was compared with a peer, or the node's uptime if that slot
 /// has never been compared. `None` if this node shares no slot with a peer.
-pub fn oldest_seconds(status: &RepairStatus, now: UnixMillis, started: UnixMillis) -> Option<u64> {
+pub fn oldest_unverified_seconds(status: &RepairStatus, now: UnixMillis, started: UnixMillis) -> Option<u64> {
     status.oldest().map(|(timestamp, _)| {
         age_seconds(timestamp, now).unwrap_or_else(|| now.0.saturating_sub(started.0) / 1_000)
     })
@@ -113,9 +113,9 @@ mod tests {
     #[test]
     fn the_oldest_age_is_the_maximum_over_peers_and_is_the_uptime_if_never_verified() {
         let (now, started) = (UnixMillis(100_000), UnixMillis(40_000));
-        let oldest_of = |clocks: &[Hlc]| {
-            let pairs = clocks.iter().map(|&timestamp| pair(timestamp)).collect();
-            oldest_seconds(&RepairStatus { pairs, ..RepairStatus::default() }, now, started)
+        let oldest_of = |timestamps: &[Hlc]| {
+            let pairs = timestamps.iter().map(|&timestamp| pair(timestamp)).collect();
+            oldest_unverified_seconds(&RepairStatus { pairs, ..RepairStatus::default() }, now, started)
         };
         assert_eq!(oldest_of(&[]), None);
         assert_eq!(oldest_of(&[Hlc::from_millis(90_000), Hlc::from_millis(70_000)]), Some(30));

@@ -35,7 +35,8 @@ pub fn status(node: &Node) -> Reply {
     pairs.push(("incarnation", number(node.incarnation())));
     pairs.push(("clients", Reply::count(node.clients.load(Ordering::Relaxed))));
     pairs.extend(clock_fields(node));
-    let oldest = repair::oldest_seconds(&node.control.load().repair, node.now().wall, node.started_at);
+    let oldest =
+        repair::oldest_unverified_seconds(&node.control.load().repair, node.now().wall, node.started_at);
     pairs.push(("oldest-unverified-seconds", oldest.map_or(Reply::Null, number)));
     pairs.extend(tombstone_gc::status_fields(node));
     if let Some(topology) = (**topology).as_ref() {

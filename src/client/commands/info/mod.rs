@@ -120,7 +120,7 @@ fn gyre(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     }
     text.field("members", view.nodes.len());
     text.field("members_up", view.nodes.iter().filter(|node| node.is_up).count());
-    text.field("slots_with_quorum", view.health.ok);
+    text.field("slots_with_quorum", view.health.majority);
     text.field("read_consistency", config.read_consistency.name());
     text.field("write_consistency", config.write_consistency.name());
     text.field("consistency_mode", config.quorum_mode.name());
@@ -128,7 +128,7 @@ fn gyre(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     text.field("peer_port", config.peer_port);
     let control = cx.node.control.load();
     let repair = &control.repair;
-    let oldest = gyre::repair::oldest_seconds(repair, cx.now.wall, cx.node.started_at);
+    let oldest = gyre::repair::oldest_unverified_seconds(repair, cx.now.wall, cx.node.started_at);
     text.field("repair_oldest_unverified_seconds", oldest.unwrap_or(0));
     text.field("repair_rows_sent", repair.totals.rows_sent);
     text.field("repair_rows_received", repair.totals.rows_received);
@@ -139,7 +139,7 @@ fn gyre(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
 /// Adds the request coordination counters. Each worker has counted them since startup, and the fields are the
 /// sums over all workers.
 fn coordination(text: &mut InfoText, cx: &ImmediateContext<'_>) {
-    let all = cx.node.coordinators();
+    let all = cx.node.coordinator_statistics();
     text.field("digest_mismatches", all.iter().map(|coordinator| coordinator.digest_mismatches).sum::<u64>());
     let repairs = all
         .iter()
@@ -230,7 +230,7 @@ fn stats(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     text.field("evicted_scripts", cx.shared.scripts.cache(cx.node).evictions());
     text.field("keyspace_hits", totals.hits);
     text.field("keyspace_misses", totals.misses);
-    let ByKind { channels, patterns, shards } = cx.shared.channels.lock().counts();
+    let ByKind { channels, patterns, shards } = cx.shared.channels.lock().subscribed_name_counts();
     text.field("pubsub_channels", channels);
     text.field("pubsub_patterns", patterns);
     text.field("pubsubshard_channels", shards);
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mode_follows_the_setting() {
+    fn cluster_enabled_reflects_the_client_mode_setting() {
         let config = Config { client_mode: ClientMode::Cluster, ..Config::default() };
         assert_eq!(rendered(|text| cluster_mode(text, &config)), "# Cluster\r\ncluster_enabled:1\r\n");
         assert!(rendered(|text| cluster_mode(text, &Config::default())).ends_with("cluster_enabled:0\r\n"));

@@ -100,7 +100,7 @@ fn databases_and_copy_options_are_checked() {
     assert_eq!(parse_database(b"15", 16), Ok(15));
     assert_eq!(parse_database(b"16", 16), Err(BAD_DATABASE));
     assert_eq!(parse_database(b"-1", 16), Err(BAD_DATABASE));
-    assert_eq!(parse_database(b"4294967296", 16), Err(BAD_NUMBER));
+    assert_eq!(parse_database(b"4294967296", 16), Err(OUT_OF_I32_RANGE));
     let copy = |text| parse_copy(split_args(text), 16);
     assert_eq!(copy("db 3 REPLACE"), Ok(CopyOptions { db: Some(3), replace: true }));
     assert_eq!(copy("db"), Err(CommandError::SYNTAX));

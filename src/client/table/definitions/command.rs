@@ -30,7 +30,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "command|info",
-        handler: Handler::Immediate(|_, args| Ok(introspect::infos(args.from(2)))),
+        handler: Handler::Immediate(|_, args| Ok(introspect::info_by_names(args.from(2)))),
         arity: -2,
         flags: flags("loading stale"),
         tips: &["nondeterministic_output_order"],

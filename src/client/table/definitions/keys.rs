@@ -266,7 +266,7 @@ pub(super) const COMMANDS: &[Command] = &[
     },
     Command {
         name: "object|refcount",
-        handler: Handler::Task(|cx, args| Box::pin(object::object(cx, args, ObjectSubcommand::References))),
+        handler: Handler::Task(|cx, args| Box::pin(object::object(cx, args, ObjectSubcommand::RefCount))),
         arity: 3,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],

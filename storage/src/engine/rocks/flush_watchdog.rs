@@ -26,12 +26,12 @@ pub(super) fn with_flush_watchdog<T>(db: &DB, work: impl FnOnce() -> T) -> T {
         // `_running` is dropped when `work` returns or unwinds, which stops the watchdog thread.
         let (_running, finished) = mpsc::channel::<()>();
         let watch = move || {
-            let mut pause = FIRST_CHECK_DELAY;
-            while finished.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+            let mut delay = FIRST_CHECK_DELAY;
+            while finished.recv_timeout(delay) == Err(RecvTimeoutError::Timeout) {
                 if is_flush_lost(db) {
                     request_flush(db);
                 }
-                pause *= 2;
+                delay *= 2;
             }
         };
         // If no thread can be spawned, run without the watchdog.

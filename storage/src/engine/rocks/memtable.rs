@@ -95,9 +95,9 @@ mod tests {
             1 => Just(u32::MAX),
             3 => any::<u32>(),
         ];
-        let long = (position, prop::collection::vec(0..4_u8, 0..4));
+        let positioned_key = (position, prop::collection::vec(0..4_u8, 0..4));
         prop_oneof![
-            9 => long.prop_map(|(position, rest)| [&position.to_be_bytes(), rest.as_slice()].concat()),
+            9 => positioned_key.prop_map(|(position, rest)| [&position.to_be_bytes(), rest.as_slice()].concat()),
             1 => prop::collection::vec(any::<u8>(), 0..4),
             // Key lengths around the point at which the length prefix of a memtable entry, a varint, needs a
             // second byte.

@@ -149,9 +149,9 @@ impl SalvageCopy {
 
     /// Copies the readable rows in `range` from the database `source`, with their expiry index entries.
     /// Returns the gaps.
-    fn copy_rows(&self, from: &DB, range: PrefixRange) -> Result<Vec<PrefixRange>, StorageError> {
+    fn copy_rows(&self, source: &DB, range: PrefixRange) -> Result<Vec<PrefixRange>, StorageError> {
         let mut batch = Batch::default();
-        let gaps = for_each_readable_row(from, range, |key, value| {
+        let gaps = for_each_readable_row(source, range, |key, value| {
             batch.put(Family::Rows, key, value);
             if let Some(entry) = expiry_entry(key, value) {
                 batch.put(Family::Expiry, &entry, &[]);
@@ -240,12 +240,12 @@ fn for_each_readable_row(
     range: PrefixRange,
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
 ) -> Result<Vec<PrefixRange>, StorageError> {
-    let (mut gaps, mut at) = (Vec::new(), range.from);
-    while at < range.end {
-        let mut rows = rows_from(db, at);
+    let (mut gaps, mut prefix) = (Vec::new(), range.from);
+    while prefix < range.end {
+        let mut rows = rows_from(db, prefix);
         while let Some((key, value)) = rows.item() {
-            at = prefix_of(key);
-            if at >= range.end {
+            prefix = prefix_of(key);
+            if prefix >= range.end {
                 return Ok(gaps);
             }
             visit(key, value)?;
@@ -254,22 +254,22 @@ fn for_each_readable_row(
         if is_intact(&rows)? {
             break;
         }
-        let end = end_of_gap(db, at)?.min(range.end);
-        gaps.push(PrefixRange { from: at, end });
-        at = end;
+        let end = end_of_gap(db, prefix)?.min(range.end);
+        gaps.push(PrefixRange { from: prefix, end });
+        prefix = end;
     }
     Ok(gaps)
 }
 
 /// The first position prefix after `start` at which rows are readable again; [`PREFIX_END`] if there is none.
-fn end_of_gap(db: &DB, at: u64) -> Result<u64, StorageError> {
+fn end_of_gap(db: &DB, start: u64) -> Result<u64, StorageError> {
     let is_readable = |prefix| is_intact(&rows_from(db, prefix));
     let mut width = 1;
-    while at + width < PREFIX_END && !is_readable(at + width)? {
+    while start + width < PREFIX_END && !is_readable(start + width)? {
         width *= 2;
     }
     // The gap ends between the last two prefixes that were tried. Find its end by binary search.
-    let (mut unreadable, mut end) = (at + width / 2, (at + width).min(PREFIX_END));
+    let (mut unreadable, mut end) = (start + width / 2, (start + width).min(PREFIX_END));
     while end - unreadable > 1 {
         let middle = unreadable.midpoint(end);
         if is_readable(middle)? {

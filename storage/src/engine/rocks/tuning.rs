@@ -24,9 +24,9 @@ const SMALL_MEMTABLE_BYTES: usize = 4 << 20;
 /// The write buffer for rows is split into at most this many small memtables, which are merged when they are
 /// flushed. An insert then searches a structure that fits in the CPU cache, while the SST file is as large as
 /// with a single memtable. The cost is that RocksDB starts a new write-ahead log file for each memtable.
-const MEMTABLE_PARTS_MAX: usize = 32;
+const MEMTABLES_PER_FLUSH_MAX: usize = 32;
 /// Minimum size of each of those small memtables.
-const MEMTABLE_PART_BYTES_MIN: usize = 1 << 20;
+const ROW_MEMTABLE_BYTES_MIN: usize = 1 << 20;
 /// RocksDB blocks writes when the unflushed row memtables reach this multiple of
 /// [`StoreOptions::memtable_bytes`].
 pub(super) const FLUSHES_WAITING_MAX: usize = 3;
@@ -85,15 +85,16 @@ impl Tuning {
     }
 
     fn rows(&self) -> Options {
-        let parts = (self.memtable_bytes / MEMTABLE_PART_BYTES_MIN).clamp(1, MEMTABLE_PARTS_MAX);
-        let part_bytes = self.memtable_bytes / parts;
+        let memtables_per_flush =
+            (self.memtable_bytes / ROW_MEMTABLE_BYTES_MIN).clamp(1, MEMTABLES_PER_FLUSH_MAX);
+        let bytes_per_memtable = self.memtable_bytes / memtables_per_flush;
         let mut options = self.common(match self.memtable {
-            Memtable::Buckets => bucketed_memtable_options(part_bytes),
+            Memtable::Buckets => bucketed_memtable_options(bytes_per_memtable),
             Memtable::SkipList => Options::default(),
         });
-        options.set_write_buffer_size(part_bytes);
-        options.set_min_write_buffer_number_to_merge(saturating_i32(parts));
-        options.set_max_write_buffer_number(saturating_i32(parts * FLUSHES_WAITING_MAX));
+        options.set_write_buffer_size(bytes_per_memtable);
+        options.set_min_write_buffer_number_to_merge(saturating_i32(memtables_per_flush));
+        options.set_max_write_buffer_number(saturating_i32(memtables_per_flush * FLUSHES_WAITING_MAX));
         options
             .set_max_bytes_for_level_base(self.memtable_bytes as u64 * LEVEL0_FILES[0].unsigned_abs() as u64);
         options.set_target_file_size_base(self.memtable_bytes as u64);
@@ -149,7 +150,7 @@ fn database(options: &StoreOptions) -> Options {
     database.create_if_missing(true);
     database.create_missing_column_families(true);
     database.set_max_background_jobs(saturating_i32(options.background_jobs.max(2)));
-    database.set_max_open_files(saturating_i32(options.open_tables_max));
+    database.set_max_open_files(saturating_i32(options.open_sst_files_max));
     // The custom memtable supports only one writer at a time.
     database.set_allow_concurrent_memtable_write(options.memtable == Memtable::SkipList);
     // A crash or power failure can tear only the tail of the log. Any other invalid record is corruption.

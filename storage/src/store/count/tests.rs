@@ -97,7 +97,7 @@ fn a_counter_is_not_counted_until_its_base_register_arrives() {
 }
 
 #[test]
-fn a_flush_leaves_nothing_to_count() {
+fn a_flush_resets_the_key_count_without_a_scan() {
     let disk = MemoryDisk::new();
     let store = open(&disk, 0);
     // Without a cache, every count is inexact.

@@ -208,18 +208,18 @@ fn generation_ends_only_after_its_commits() {
     let mut batch = store.batch();
     batch.push(&row(KEYS[0], 1));
     let pending_marks = store.tree.begin(&mut batch);
-    let is_taken = std::sync::atomic::AtomicBool::new(false);
+    let has_generation_ended = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             store.tree.marks.take(&[]);
-            is_taken.store(true, Ordering::SeqCst);
+            has_generation_ended.store(true, Ordering::SeqCst);
         });
         std::thread::sleep(std::time::Duration::from_millis(100));
-        assert!(!is_taken.load(Ordering::SeqCst));
+        assert!(!has_generation_ended.load(Ordering::SeqCst));
         // `take` does not wait for a commit of the next generation.
         let later = store.tree.begin(&mut store.batch());
         pending_marks.confirm_written();
-        while !is_taken.load(Ordering::SeqCst) {
+        while !has_generation_ended.load(Ordering::SeqCst) {
             std::thread::yield_now();
         }
         later.confirm_written();

@@ -199,7 +199,7 @@ impl ElementChecker {
     /// the loss. `node_records` holds its record on every node of the cluster, including fallbacks.
     pub(crate) fn handle_data_loss(
         &mut self,
-        records: &[Record],
+        replica_records: &[Record],
         node_records: &[&Record],
         guaranteed: SurvivalGuarantee,
         element_ids: &ElementIds,
@@ -207,7 +207,7 @@ impl ElementChecker {
         self.delivered.clear();
         for holder_count in 1..=self.by_holder_count.len() {
             self.by_holder_count[holder_count - 1].retain_replicated(
-                &records.iter().collect::<Vec<&Record>>(),
+                &replica_records.iter().collect::<Vec<&Record>>(),
                 holder_count,
                 element_ids,
             );

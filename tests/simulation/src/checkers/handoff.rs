@@ -51,12 +51,12 @@ pub(crate) struct HandoffChecker {
 
 impl HandoffChecker {
     /// Records that a node has asked another node to store a hint.
-    pub(crate) fn hint_requested(&mut self, hint: PendingHint) {
+    pub(crate) fn record_hint_request(&mut self, hint: PendingHint) {
         self.requested.insert(hint);
     }
 
     /// Records that a hint was stored.
-    pub(crate) fn hint_stored(&mut self, hint: PendingHint) {
+    pub(crate) fn record_stored_hint(&mut self, hint: PendingHint) {
         self.requested.remove(&hint);
     }
 
@@ -71,12 +71,12 @@ impl HandoffChecker {
 
     /// Records that a machine lost unsynced data or that hints expired. Replicas may then lack any write that
     /// started before `now`.
-    pub(crate) fn hints_lost(&mut self, now: Micros) {
+    pub(crate) fn record_hint_loss(&mut self, now: Micros) {
         self.lost_at = Some(now);
     }
 
     /// Records that a store failed while it was deleting hints and their rows.
-    pub(crate) fn hint_deletion_failed(&mut self) {
+    pub(crate) fn record_failed_hint_deletion(&mut self) {
         self.has_orphaned_rows = true;
     }
 

@@ -133,7 +133,7 @@ impl KeyChecker {
         if self.kind == KeyKind::Counter {
             let value = counter_value(record)
                 .ok_or_else(|| format!("a counter is not a number: {record:?}\n{operation}"))?;
-            self.check_count(value, lower_bound.counter_value, operation)?;
+            self.check_counter_value(value, lower_bound.counter_value, operation)?;
             operation.counter_value = Some(value);
             seen.counter_value = value;
         }
@@ -180,7 +180,7 @@ impl KeyChecker {
         Ok(())
     }
 
-    fn check_count(&self, value: i64, at_least: i64, operation: &Operation) -> Verdict {
+    fn check_counter_value(&self, value: i64, at_least: i64, operation: &Operation) -> Verdict {
         ensure!(
             value >= at_least,
             "a counter was {value}, but {at_least} was acknowledged or read before\n{operation}"
@@ -233,10 +233,10 @@ impl KeyChecker {
         match (operation.action, reply) {
             (Action::Increment { delta }, RmwReply::Integer(value)) if self.kind == KeyKind::Counter => {
                 operation.counter_value = Some(*value);
-                self.check_count(*value, operation.lower_bound.counter_value + delta, operation)?;
+                self.check_counter_value(*value, operation.lower_bound.counter_value + delta, operation)?;
                 if operation.can_be_relied_on() {
                     let (read, write) = (operation.levels.read, operation.levels.write);
-                    self.bounds.add(self.replicas_needed(write), delta);
+                    self.bounds.add_increment(self.replicas_needed(write), delta);
                     let seen = LowerBound { version: Version::ZERO, counter_value: *value };
                     // The reply combines the value that was read with this increment. Only as many replicas
                     // as the lower of the read and write levels requires are known to hold both.

@@ -314,7 +314,7 @@ impl Checkers {
     pub(crate) fn handle_data_loss(
         &mut self,
         key: usize,
-        records: &[Record],
+        replica_records: &[Record],
         node_records: &[&Record],
         loss: DataLoss,
         fsync: FsyncPolicy,
@@ -323,7 +323,7 @@ impl Checkers {
         let checker = &mut self.keys[key];
         if checker.kind == KeyKind::Siblings {
             checker.siblings.handle_data_loss(
-                records,
+                replica_records,
                 node_records,
                 guarantee_after(loss, fsync),
                 env.journal.dots(key),
@@ -332,7 +332,7 @@ impl Checkers {
         if checker.has_elements() {
             let element_ids = env.journal.element_ids(key);
             checker.elements.handle_data_loss(
-                records,
+                replica_records,
                 node_records,
                 guarantee_after(loss, fsync),
                 element_ids,
@@ -340,7 +340,7 @@ impl Checkers {
         }
         checker.linearizability.handle_data_loss();
         checker.is_strict = false;
-        checker.bounds.lower_to(records);
+        checker.bounds.lower_to(replica_records);
         checker.acknowledged_versions.clear();
         if loss == DataLoss::Disk {
             checker.flush_version = Version::ZERO;

@@ -73,7 +73,7 @@ impl QuorumBounds {
     }
 
     /// Records that `holder_count` replicas hold a further increment by `delta`.
-    pub(crate) fn add(&mut self, holder_count: usize, delta: i64) {
+    pub(crate) fn add_increment(&mut self, holder_count: usize, delta: i64) {
         self.increment_sums.iter_mut().take(holder_count).for_each(|increment_sums| *increment_sums += delta);
     }
 
@@ -156,8 +156,8 @@ mod tests {
     #[test]
     fn increments_are_summed_by_replica_count() {
         let mut bounds = QuorumBounds::new(3);
-        bounds.add(2, 5);
-        bounds.add(1, 3);
+        bounds.add_increment(2, 5);
+        bounds.add_increment(1, 3);
         assert_eq!(
             [1, 2, 3].map(|replicas_needed| bounds.visible_to_read(replicas_needed).counter_value),
             [0, 5, 8]

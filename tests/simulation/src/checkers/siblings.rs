@@ -56,7 +56,7 @@ pub(crate) struct SiblingChecker {
     on_two_nodes: BTreeSet<u64>,
     /// Whether a write has exceeded the limit on siblings, so that some of them were merged. Such a merge may
     /// lose values.
-    is_merged: bool,
+    has_merged_siblings: bool,
 }
 
 impl SiblingChecker {
@@ -70,7 +70,7 @@ impl SiblingChecker {
             acknowledged: BTreeSet::new(),
             durable: BTreeSet::new(),
             on_two_nodes: BTreeSet::new(),
-            is_merged: false,
+            has_merged_siblings: false,
         }
     }
 
@@ -156,7 +156,7 @@ impl SiblingChecker {
 
     /// Records that a write has exceeded the limit on siblings, so that some of them were merged.
     pub(crate) fn record_merge(&mut self) {
-        self.is_merged = true;
+        self.has_merged_siblings = true;
     }
 
     /// Checks the final state. `record` is the result of a read at ALL.
@@ -170,14 +170,15 @@ impl SiblingChecker {
     /// the loss. `node_records` holds its record on every node of the cluster, including fallbacks.
     pub(crate) fn handle_data_loss(
         &mut self,
-        records: &[Record],
+        replica_records: &[Record],
         node_records: &[&Record],
         guaranteed: SurvivalGuarantee,
         dots: &BTreeMap<u64, Dot>,
     ) -> Verdict {
         for holder_count in 1..=self.by_holder_count.len() {
-            let count =
-                |holds: &dyn Fn(&Record) -> bool| records.iter().filter(|record| holds(record)).count();
+            let count = |holds: &dyn Fn(&Record) -> bool| {
+                replica_records.iter().filter(|record| holds(record)).count()
+            };
             let mut lower_bound = std::mem::take(&mut self.by_holder_count[holder_count - 1]);
             lower_bound
                 .known
@@ -245,7 +246,9 @@ impl SiblingChecker {
         for write in lower_bound.known.iter().filter(|write| !returned.contains(write)) {
             // Deletions return no value, and an expiring value may disappear slightly earlier on some node.
             ensure!(
-                self.possibly_superseded.contains(write) || self.may_be_absent(write) || self.is_merged,
+                self.possibly_superseded.contains(write)
+                    || self.may_be_absent(write)
+                    || self.has_merged_siblings,
                 "write #{write} is lost: no write superseded it, and the read returned {returned:?}"
             );
         }

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_storage::Version;
 
-use super::program::{ACCOUNTS, Observations, Program, REGISTER_COUNT, duplicates};
+use super::program::{ACCOUNT_COUNT, Observations, Program, REGISTER_COUNT, duplicates};
 use crate::checkers::ensure;
 use crate::queue::Micros;
 
@@ -34,7 +34,7 @@ pub(super) enum TransactionStatus {
     /// Rejected without any effect.
     Rejected,
     /// The client cannot tell whether it took effect, for example after a timeout.
-    InDoubt,
+    OutcomeUnknown,
 }
 
 /// One transaction or command that a client has requested.
@@ -74,7 +74,7 @@ impl HistoryEntry {
 pub(crate) struct TransactionChecker {
     entries: BTreeMap<u64, HistoryEntry>,
     /// The number of jobs that clients have tried to push.
-    jobs: usize,
+    job_count: usize,
     /// One pair for each move of a job: the job's ID, and the index of the list that it was taken from.
     moved_jobs: BTreeSet<(u64, usize)>,
     /// For each operation that returned a sequence value: when it ended, the value, and whether it issued the
@@ -94,12 +94,12 @@ struct RegisterHistory {
 type Verdict = Result<(), String>;
 
 impl TransactionChecker {
-    pub(super) fn jobs(&self) -> usize {
-        self.jobs
+    pub(super) fn job_count(&self) -> usize {
+        self.job_count
     }
 
     pub(super) fn begin(&mut self, id: u64, program: Program, now: Micros) {
-        self.jobs += usize::from(program == Program::PushJob);
+        self.job_count += usize::from(program == Program::PushJob);
         self.entries.insert(id, HistoryEntry { program, started_at: now, ended: None, visible_at: None });
     }
 
@@ -195,15 +195,15 @@ impl TransactionChecker {
         );
         // If the outcome of an `INCR` is unknown, a read may observe it although a later command does not
         // (`docs/consistency.md`). In that case, compare only with values that were issued, not just read.
-        let is_in_doubt = |entry: &HistoryEntry| {
+        let is_outcome_unknown = |entry: &HistoryEntry| {
             entry.program == Program::Increment
-                && matches!(entry.ended, Some((_, TransactionStatus::InDoubt)))
+                && matches!(entry.ended, Some((_, TransactionStatus::OutcomeUnknown)))
         };
-        let has_in_doubt = increments().any(is_in_doubt);
+        let has_unknown_outcome = increments().any(is_outcome_unknown);
         let earlier = self
             .sequence_values
             .iter()
-            .filter(|&&(at, _, is_issued)| at < since && (is_issued || !has_in_doubt));
+            .filter(|&&(at, _, is_issued)| at < since && (is_issued || !has_unknown_outcome));
         let (before, is_issued) =
             (earlier.map(|(_, number, _)| *number).max().unwrap_or(0), program != Program::ReadSequence);
         ensure!(number >= before + i64::from(is_issued), "the sequence went from {before} to {number}");
@@ -233,7 +233,7 @@ impl TransactionChecker {
         let ledgers: Vec<BTreeSet<u64>> = observed.accounts.iter().map(ledger).collect();
         let ledger_contains = |account: usize, id: &u64| ledgers[account].contains(id);
         // The lowest and the highest valid balance of each account.
-        let mut balances = [(0, 0); ACCOUNTS];
+        let mut balance_ranges = [(0, 0); ACCOUNT_COUNT];
         for (id, entry) in &self.entries {
             match entry.program {
                 Program::Transfer { from, to, amount, .. } => {
@@ -249,19 +249,21 @@ impl TransactionChecker {
                     );
                     for (account, delta) in [(from, -amount), (to, amount)] {
                         let delta = if is_present[0] { delta } else { 0 };
-                        balances[account].0 += delta;
-                        balances[account].1 += delta;
+                        balance_ranges[account].0 += delta;
+                        balance_ranges[account].1 += delta;
                     }
                 }
                 Program::Deposit { account, amount } if entry.started_at <= now => {
                     let expected = entry.must_be_seen(since);
-                    balances[account].0 += if expected == Some(true) { amount } else { 0 };
-                    balances[account].1 += if expected == Some(false) { 0 } else { amount };
+                    balance_ranges[account].0 += if expected == Some(true) { amount } else { 0 };
+                    balance_ranges[account].1 += if expected == Some(false) { 0 } else { amount };
                 }
                 _ => {}
             }
         }
-        for (account, ((balance, ledger), (min, max))) in observed.accounts.iter().zip(balances).enumerate() {
+        for (account, ((balance, ledger), (min, max))) in
+            observed.accounts.iter().zip(balance_ranges).enumerate()
+        {
             let repeated = duplicates(ledger.iter().copied());
             ensure!(repeated.is_empty(), "transfers {repeated:?} occur twice in ledger {account}");
             ensure!(
@@ -287,13 +289,15 @@ impl TransactionChecker {
     /// Checks the final state of a run in which both sides of a network partition may have kept serving: no
     /// acknowledged job or transfer is lost, and no transfer is partially applied.
     pub(super) fn check_nothing_lost(&self, observed: &Observations) -> Verdict {
-        let jobs: BTreeSet<u64> = observed.lists.iter().flatten().copied().collect();
+        let jobs_on_lists: BTreeSet<u64> = observed.lists.iter().flatten().copied().collect();
         for (id, entry) in &self.entries {
             if let (Program::Transfer { from, to, .. }, false) = (entry.program, observed.accounts.is_empty())
             {
-                let sets = [from, to].into_iter().filter(|account| super::program::has_set_ledger(*account));
-                let is_present: BTreeSet<bool> =
-                    sets.map(|account| observed.accounts[account].1.contains(id)).collect();
+                let accounts_with_set_ledger =
+                    [from, to].into_iter().filter(|account| super::program::has_set_ledger(*account));
+                let is_present: BTreeSet<bool> = accounts_with_set_ledger
+                    .map(|account| observed.accounts[account].1.contains(id))
+                    .collect();
                 ensure!(is_present.len() < 2, "transfer {id} was partially applied: {entry:?}");
                 let is_rejected = matches!(entry.ended, Some((_, TransactionStatus::Rejected)));
                 ensure!(
@@ -306,7 +310,7 @@ impl TransactionChecker {
             }
             match entry.program {
                 Program::PushJob if !observed.lists.is_empty() => {
-                    ensure!(jobs.contains(id), "job {id} is lost: {entry:?}");
+                    ensure!(jobs_on_lists.contains(id), "job {id} is lost: {entry:?}");
                 }
                 Program::Transfer { from, to, .. } if !observed.accounts.is_empty() => {
                     // Only ledgers that are sets are checked. A ledger that is a string may lose a transfer,

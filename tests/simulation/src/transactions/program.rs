@@ -14,12 +14,12 @@ use crate::checkers::journal::{marker, marker_tags};
 use crate::random::Random;
 
 /// The number of accounts. Each has a ledger that lists the IDs of its transfers.
-pub(super) const ACCOUNTS: usize = 4;
+pub(super) const ACCOUNT_COUNT: usize = 4;
 /// The key index of the first account's ledger.
-const FIRST_LEDGER: usize = ACCOUNTS;
+const FIRST_LEDGER: usize = ACCOUNT_COUNT;
 /// The key index of the first job list. A *job* is a list element with a unique ID, which transactions move
 /// from each list to the next.
-const FIRST_LIST: usize = FIRST_LEDGER + ACCOUNTS;
+const FIRST_LIST: usize = FIRST_LEDGER + ACCOUNT_COUNT;
 const LIST_COUNT: usize = 3;
 /// The key index of the first register. In this workload, a *register* is a string key that all clients
 /// write, so that the checker can detect lost updates.
@@ -98,16 +98,16 @@ pub(super) fn value(id: u64) -> Vec<u8> {
 }
 
 impl Program {
-    pub(super) fn pick(random: &mut Random, jobs: usize) -> Program {
+    pub(super) fn pick(random: &mut Random, job_count: usize) -> Program {
         let amount = 1 + random.below(100) as i64;
-        let account = random.index(ACCOUNTS);
+        let account = random.index(ACCOUNT_COUNT);
         match random.below(170) {
             160.. => Program::ReadSequence,
             150.. => Program::IncrementByScript,
             125.. => Program::Increment,
             100.. => Program::ReadLedger { account },
             0..35 => {
-                let to = (account + random.within(1..ACCOUNTS as u64) as usize) % ACCOUNTS;
+                let to = (account + random.within(1..ACCOUNT_COUNT as u64) as usize) % ACCOUNT_COUNT;
                 Program::Transfer { from: account, to, amount }
             }
             35..45 => Program::Audit,
@@ -115,7 +115,7 @@ impl Program {
             60..68 => Program::ReadLists,
             68..75 => Program::WriteAllRegisters,
             75..84 => Program::Deposit { account, amount },
-            84..92 if jobs < JOBS_MAX => Program::PushJob,
+            84..92 if job_count < JOBS_MAX => Program::PushJob,
             _ => Program::SetRegister { register: random.index(REGISTER_COUNT) },
         }
     }
@@ -168,7 +168,7 @@ impl Program {
             }
             Program::Audit => {
                 let read = |account| (read_integer(write_set, account, env), ledger(write_set, account, env));
-                observed.accounts = (0..ACCOUNTS).map(read).collect();
+                observed.accounts = (0..ACCOUNT_COUNT).map(read).collect();
             }
             Program::MoveJob { from } => {
                 if let Some(CollectionReply::Bytes(job)) =
@@ -179,7 +179,7 @@ impl Program {
                 }
             }
             Program::ReadLists => {
-                let read = |list| tags_in_reply(command(write_set, list, b"lrange", &[b"0", b"-1"], env));
+                let read = |list| ids_in_reply(command(write_set, list, b"lrange", &[b"0", b"-1"], env));
                 observed.lists = (FIRST_LIST..FIRST_REGISTER).map(read).collect();
             }
             Program::WriteAllRegisters => {
@@ -238,19 +238,19 @@ fn command(
 }
 
 /// The transaction ID in each element of an array or set reply. The elements were created by [`value`].
-fn tags_in_reply(reply: Option<CollectionReply>) -> Vec<u64> {
+fn ids_in_reply(reply: Option<CollectionReply>) -> Vec<u64> {
     let (Some(CollectionReply::Array(members)) | Some(CollectionReply::Set(members))) = reply else {
         return Vec::new();
     };
-    let first_tag = |member| {
+    let first_id = |member| {
         if let CollectionReply::Bytes(bytes) = member { marker_tags(&bytes).first().copied() } else { None }
     };
-    members.into_iter().filter_map(first_tag).collect()
+    members.into_iter().filter_map(first_id).collect()
 }
 
-fn read_integer(write_set: &WriteSet, account: usize, env: &WriteSetEnv<'_>) -> i64 {
+fn read_integer(write_set: &WriteSet, key: usize, env: &WriteSetEnv<'_>) -> i64 {
     let text = write_set
-        .get(KeyRef::new(0, &key_name(account)))
+        .get(KeyRef::new(0, &key_name(key)))
         .and_then(|record| record.view(env.now))
         .and_then(ValueView::text);
     text.map_or(0, |text| String::from_utf8_lossy(&text).parse().expect("the key holds a number"))
@@ -284,7 +284,7 @@ fn append_to_ledger(write_set: &mut WriteSet, account: usize, id: u64, env: &Wri
 
 fn ledger(write_set: &mut WriteSet, account: usize, env: &WriteSetEnv<'_>) -> Vec<u64> {
     if has_set_ledger(account) {
-        return tags_in_reply(command(write_set, FIRST_LEDGER + account, b"smembers", &[], env));
+        return ids_in_reply(command(write_set, FIRST_LEDGER + account, b"smembers", &[], env));
     }
     let record = write_set.get(KeyRef::new(0, &key_name(FIRST_LEDGER + account)));
     let text = record.and_then(|record| record.view(env.now)).and_then(ValueView::text);

@@ -210,18 +210,18 @@ impl CommitOp {
 
     pub(super) fn advance_applying(&mut self, cx: &mut Context<'_>) -> Action {
         let local = cx.env.config.node;
-        let is_busy = |participant: &Participant| {
+        let is_awaited = |participant: &Participant| {
             !matches!(participant, Participant::Applied | Participant::Rejected | Participant::Lost)
         };
         if self.row_requests.get(&local).is_some_and(RowRequests::is_waiting)
-            || self.participants.get(&local).is_some_and(is_busy)
+            || self.participants.get(&local).is_some_and(is_awaited)
         {
             return Action::Wait;
         }
         self.locks.release(cx.shell);
-        if self.is_finished {
+        if self.has_reported_outcome {
             let has_all_replies = !self.row_requests.values().any(RowRequests::is_waiting)
-                && !self.participants.values().any(is_busy);
+                && !self.participants.values().any(is_awaited);
             return if has_all_replies { Action::Remove } else { Action::Wait };
         }
         if self.written_parts().any(|(_, progress)| progress.written.status() == QuorumStatus::Lost) {
@@ -253,14 +253,14 @@ impl CommitOp {
             if written.acked() == 0 || !replicas.has_absent() && written.is_unanimous() {
                 continue;
             }
-            let is_local = replicas.index_of(local).is_some_and(|index| written.has_acked(index));
+            let has_local_rows = replicas.index_of(local).is_some_and(|index| written.has_acked(index));
             let missed = part.rows.newest_version();
             let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, part.key());
             for index in 0..replicas.len() {
-                let is_covered = written.has_acked(index) || is_local && replicas.is_absent(index);
+                let is_covered = written.has_acked(index) || has_local_rows && replicas.is_absent(index);
                 let holders =
                     replicas.iter().filter(|&(index, _)| written.has_acked(index)).map(|(_, node)| node);
-                let mut holders = is_local.then_some(local).into_iter().chain(holders);
+                let mut holders = has_local_rows.then_some(local).into_iter().chain(holders);
                 if !is_covered
                     && !holders.any(|holder| cx.store_hint_on(holder, replicas.owner(index), missed))
                 {

@@ -72,7 +72,7 @@ impl CommitOp {
             let mut replicas = progress.replicas;
             cx.env.add_hint_holders(&mut replicas, part.key(), self.levels.quorum_mode);
             read > Consistency::Quorum
-                || read > Consistency::One && !part.is_validated
+                || read > Consistency::One && !part.needs_validation
                 || replicas.has_stale()
         })
     }
@@ -94,10 +94,10 @@ impl CommitOp {
         let candidates =
             self.parts.iter().zip(&self.key_progress).filter(|(_, progress)| progress.participants != 0);
         let (part, progress) = candidates.min_by_key(|(part, progress)| {
-            (!part.is_validated, progress.participant_index(local).is_none())
+            (!part.needs_validation, progress.participant_index(local).is_none())
         })?;
         let replicas = progress.replicas.current_owners_only();
-        let acceptors: Vec<NodeId> = if part.is_validated {
+        let acceptors: Vec<NodeId> = if part.needs_validation {
             (0..replicas.len()).map(|index| replicas.owner(index)).collect()
         } else {
             replicas
@@ -121,7 +121,7 @@ impl CommitOp {
         let parts: Vec<Part> = self.parts_of(local).filter(|_| !self.is_abstaining).cloned().collect();
         let is_one_batch = members.nodes == [local] && !parts.iter().any(|part| cx.env.is_large(part));
         let unlogged = (!parts.is_empty() && !is_one_batch).then(|| header.encode_with(parts.iter()));
-        let intent = HeldIntent { parts, locks: std::mem::take(&mut self.locks), unlogged };
+        let intent = HeldIntent { parts, locks: std::mem::take(&mut self.locks), unlogged_bytes: unlogged };
         let mut entry = Entry::new(members, Some(intent), cx.env.new_timing(cx.now.mono, bytes));
         entry.learned_decision = Some(Arc::clone(&self.learned_decision));
         self.allowed_until = cx.now.mono + 2 * cx.env.time_to_write(bytes);
@@ -353,15 +353,15 @@ impl CommitOp {
             "a committed transaction must not be canceled"
         );
         let message = Message::Cancel { request: cx.op.request(PREPARING), transaction: self.id };
-        let is_durable = self.members.take().is_some();
+        let has_table_entry = self.members.take().is_some();
         for (node, participant) in std::mem::take(&mut self.participants) {
-            let may_hold_state =
-                participant == Participant::Preparing || is_durable && participant != Participant::Rejected;
+            let may_hold_state = participant == Participant::Preparing
+                || has_table_entry && participant != Participant::Rejected;
             if may_hold_state && !cx.is_self(node) {
                 cx.shell.send(node, &message);
             }
         }
-        if is_durable {
+        if has_table_entry {
             cx.env.cancel_intent(cx.shell, cx.now.mono, self.id);
         }
         self.locks.release(cx.shell);
