@@ -45,7 +45,7 @@ pub(super) fn set(
     Ok(RmwEffect { row: Some(row), reply: RmwReply::Done, sibling_alert })
 }
 
-/// VC.DEL: replies with the number of siblings deleted. Writes no row if the context covers no live sibling,
+/// VC.DEL: replies with the number of siblings deleted. Writes no row if the context covers no stored sibling,
 /// and no write that is still unknown to this node.
 pub(super) fn delete(
     record: &Record,
@@ -59,7 +59,9 @@ pub(super) fn delete(
     let deleted_count =
         record.siblings(now).iter().filter(|sibling| is_same_base && seen.covers(sibling.dot)).count();
     let reply = RmwReply::Integer(i64::try_from(deleted_count).unwrap_or(i64::MAX));
-    if deleted_count == 0 && merge.set.seen().descends_from(seen) {
+    // A sibling that has just expired on this node's clock may still be live on another's.
+    let covers_stored = record.sibling_state().set.siblings().iter().any(|sibling| seen.covers(sibling.dot));
+    if deleted_count == 0 && !covers_stored && merge.set.seen().descends_from(seen) {
         return Ok(RmwEffect::reply_only(reply));
     }
     merge.discard_covered();

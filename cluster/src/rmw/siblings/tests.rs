@@ -370,6 +370,16 @@ fn expired_siblings_are_hidden_and_removed_by_the_next_write() {
 }
 
 #[test]
+fn a_sibling_that_has_expired_only_on_the_clock_of_the_primary_is_deleted() {
+    let (mut key, soon) = (SingleWriter::default(), UnixMillis(NOW.0 + 1));
+    key.run(&Rmw::SetSibling { context: b"", value: b"soon", expiry: Some(soon) }, 1);
+    let delete = Rmw::DeleteSiblings { context: &key.context() };
+    let effect = apply_in_context(&delete, &key.record, soon, Dot { event: 1 << 40, actor: 1 }).unwrap();
+    let NewBody::Siblings { set, .. } = &effect.row.unwrap().body else { panic!("not a sibling set") };
+    assert!(SiblingSet::decode(set).unwrap().siblings().is_empty());
+}
+
+#[test]
 fn many_siblings_raise_an_alert_and_at_the_limit_only_the_newest_is_kept() {
     let mut key = SingleWriter::default();
     for count in 1..SIBLINGS_MAX {
