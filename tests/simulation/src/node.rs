@@ -5,7 +5,6 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use gyre_cluster::clock::HybridClock;
 use gyre_cluster::control::ControlInput;
@@ -92,14 +91,6 @@ pub(crate) struct Process {
     pub(crate) topology: Topology,
     pub(crate) rings: Rings,
     pub(crate) workers: Vec<Worker>,
-    writer_id: Arc<AtomicU64>,
-}
-
-impl Process {
-    /// The ID that keeps the list elements that this process pushes distinct from those of other processes.
-    pub(crate) fn writer_id(&self) -> u64 {
-        self.writer_id.load(Ordering::Relaxed)
-    }
 }
 
 /// A worker: a coordinator and the batch of its current event-loop iteration.
@@ -236,7 +227,6 @@ impl Node {
             Worker { core, pending, wakeup_at: None }
         };
         let workers = (0..WORKERS).map(worker).collect();
-        let writer_id = Arc::clone(&config.writer_id);
         let control =
             SimControlPlane::new(id, config.actor.clone(), &store, &hlc, &self.control_context(env), env);
         self.process = Some(Process {
@@ -253,7 +243,6 @@ impl Node {
             topology,
             rings,
             workers,
-            writer_id,
         });
         env.incarnations[self.index] = incarnation;
         if self.is_expired_member(env, self.index) {

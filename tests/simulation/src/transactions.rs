@@ -16,12 +16,12 @@ use gyre_cluster::level::{Consistency, QuorumMode};
 use gyre_cluster::message::{Levels, RequestId};
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::rmw::RmwReply;
-use gyre_cluster::transaction::{WriteSet, WriteSetEnv};
+use gyre_cluster::transaction::WriteSet;
 use gyre_storage::{KeyRef, Record, Version};
 
 pub(crate) use invariants::TransactionChecker;
 use invariants::TransactionStatus;
-use program::{Observations, Program};
+use program::{Observations, Program, ProgramEnv};
 
 use crate::event::Event;
 use crate::node::node_id;
@@ -107,7 +107,7 @@ fn id_of(tag: Tag) -> u64 {
 /// Runs the read-only `program` on records that were already read, and returns its observations.
 fn observe(program: Program, write_set: &mut WriteSet, now: Micros) -> Observations {
     let now = gyre_storage::UnixMillis(crate::clock::true_time_ms(now));
-    program.run(0, write_set, &WriteSetEnv { now, actor: 1, writer_id: 1, stamp: &|observed| observed })
+    program.run(0, write_set, &ProgramEnv { now, actor: 1, writer_id: &|_| 1, stamp: &|observed| observed })
 }
 
 impl World {
@@ -251,7 +251,7 @@ impl World {
             // The node's clock is not yet trusted, so it cannot assign versions.
             return self.end_transaction(id, TransactionStatus::Rejected);
         }
-        let (actor, writer_id) = (process.actor.current(), process.writer_id());
+        let actor = process.actor.current();
         let observed = self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
             let (hlc, store) = (shell.hlc, shell.store);
             let stamp = |observed: Version| {
@@ -262,7 +262,7 @@ impl World {
             let observed = program.run(
                 id,
                 &mut write_set,
-                &WriteSetEnv { now: now.wall, actor, writer_id, stamp: &stamp },
+                &ProgramEnv { now: now.wall, actor, writer_id: &|key| core.writer_id(key), stamp: &stamp },
             );
             let parts = write_set.into_parts();
             let rows = parts

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, STRING_BYTES_MAX, SetCondition, put_command};
 use gyre_cluster::transaction::{WriteSet, WriteSetEnv};
 use gyre_collections::CollectionReply;
-use gyre_storage::{KeyRef, ValueView, Version};
+use gyre_storage::{KeyRef, UnixMillis, ValueView, Version};
 
 use crate::checkers::journal::{marker, marker_tags};
 use crate::random::Random;
@@ -58,6 +58,14 @@ pub(super) enum Program {
     PushJob,
     /// `SET` of a register, outside a transaction.
     SetRegister { register: usize },
+}
+
+/// The inputs of a [`Program`]: a [`WriteSetEnv`] whose writer ID depends on the key, as in the server.
+pub(super) struct ProgramEnv<'a> {
+    pub(super) now: UnixMillis,
+    pub(super) actor: u64,
+    pub(super) writer_id: &'a dyn Fn(KeyRef<'_>) -> u64,
+    pub(super) stamp: &'a dyn Fn(Version) -> Version,
 }
 
 /// What a [`Program`] has read and written. Each program fills in only the fields that apply to it.
@@ -157,7 +165,7 @@ impl Program {
     }
 
     /// Runs the program as transaction `id` on the records that were read for it.
-    pub(super) fn run(self, id: u64, write_set: &mut WriteSet, env: &WriteSetEnv<'_>) -> Observations {
+    pub(super) fn run(self, id: u64, write_set: &mut WriteSet, env: &ProgramEnv<'_>) -> Observations {
         let mut observed = Observations::default();
         match self {
             Program::Transfer { from, to, amount } => {
@@ -210,13 +218,15 @@ impl Program {
     }
 }
 
-fn apply_rmw(write_set: &mut WriteSet, key: usize, rmw: &Rmw<'_>, env: &WriteSetEnv<'_>) -> RmwReply {
+fn apply_rmw(write_set: &mut WriteSet, key: usize, rmw: &Rmw<'_>, env: &ProgramEnv<'_>) -> RmwReply {
+    let (name, &ProgramEnv { now, actor, writer_id, stamp }) = (key_name(key), env);
+    let key = KeyRef::new(0, &name);
     write_set
-        .apply_rmw(KeyRef::new(0, &key_name(key)), rmw, env)
+        .apply_rmw(key, rmw, &WriteSetEnv { now, actor, writer_id: writer_id(key), stamp })
         .expect("the key was read, and has the right type")
 }
 
-fn set(write_set: &mut WriteSet, key: usize, value: &[u8], env: &WriteSetEnv<'_>) {
+fn set(write_set: &mut WriteSet, key: usize, value: &[u8], env: &ProgramEnv<'_>) {
     let (condition, expiry) = (SetCondition::Always, ExpiryChange::Clear);
     apply_rmw(write_set, key, &Rmw::Set { value, encoding: None, condition, expiry, get: false }, env);
 }
@@ -227,7 +237,7 @@ fn command(
     key: usize,
     name: &[u8],
     arguments: &[&[u8]],
-    env: &WriteSetEnv<'_>,
+    env: &ProgramEnv<'_>,
 ) -> Option<CollectionReply> {
     let mut commands = Vec::new();
     put_command(&mut commands, name, arguments.iter().copied());
@@ -248,7 +258,7 @@ fn ids_in_reply(reply: Option<CollectionReply>) -> Vec<u64> {
     members.into_iter().filter_map(first_id).collect()
 }
 
-fn read_integer(write_set: &WriteSet, key: usize, env: &WriteSetEnv<'_>) -> i64 {
+fn read_integer(write_set: &WriteSet, key: usize, env: &ProgramEnv<'_>) -> i64 {
     let text = write_set
         .get(KeyRef::new(0, &key_name(key)))
         .and_then(|record| record.view(env.now))
@@ -258,7 +268,7 @@ fn read_integer(write_set: &WriteSet, key: usize, env: &WriteSetEnv<'_>) -> i64 
 
 /// Adds `delta` to the balance of `account`: with `GET` and `SET` if the account's number is even, and with
 /// `INCRBY` if it is odd.
-fn add_to_balance(write_set: &mut WriteSet, account: usize, delta: i64, env: &WriteSetEnv<'_>) {
+fn add_to_balance(write_set: &mut WriteSet, account: usize, delta: i64, env: &ProgramEnv<'_>) {
     if account.is_multiple_of(2) {
         let after = read_integer(write_set, account, env) + delta;
         set(write_set, account, after.to_string().as_bytes(), env);
@@ -273,7 +283,7 @@ pub(super) fn has_set_ledger(account: usize) -> bool {
     account.is_multiple_of(2)
 }
 
-fn append_to_ledger(write_set: &mut WriteSet, account: usize, id: u64, env: &WriteSetEnv<'_>) {
+fn append_to_ledger(write_set: &mut WriteSet, account: usize, id: u64, env: &ProgramEnv<'_>) {
     let (key, value) = (FIRST_LEDGER + account, value(id));
     if has_set_ledger(account) {
         command(write_set, key, b"sadd", &[&value], env);
@@ -282,7 +292,7 @@ fn append_to_ledger(write_set: &mut WriteSet, account: usize, id: u64, env: &Wri
     }
 }
 
-fn ledger(write_set: &mut WriteSet, account: usize, env: &WriteSetEnv<'_>) -> Vec<u64> {
+fn ledger(write_set: &mut WriteSet, account: usize, env: &ProgramEnv<'_>) -> Vec<u64> {
     if has_set_ledger(account) {
         return ids_in_reply(command(write_set, FIRST_LEDGER + account, b"smembers", &[], env));
     }
