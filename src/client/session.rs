@@ -462,7 +462,7 @@ impl Session {
             self.queue.commands.clear();
         }
         if self.settings.watched_count == 0 {
-            (self.queue.watched, self.queue.watched_memory) = Default::default();
+            (self.queue.watched, self.queue.watched_memory, self.queue.watched_names) = Default::default();
         }
         self.entry.publish_settings(&self.settings);
         self.mark_command_started(command, tick);

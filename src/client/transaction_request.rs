@@ -83,6 +83,8 @@ pub struct MultiQueue {
     pub watched: Vec<WatchedKey>,
     /// Charges `watched` to the node's memory budget.
     pub watched_memory: Footprint,
+    /// The database and name of each key in `watched`, so that `WATCH` need not search that list.
+    pub watched_names: BTreeSet<(u8, Vec<u8>)>,
 }
 
 /// The state of a key at the time of WATCH.

@@ -1,6 +1,5 @@
 //! `MULTI`, `EXEC`, `DISCARD`, `WATCH`, `UNWATCH`.
 
-use std::collections::HashSet;
 use std::rc::Rc;
 
 use gyre_protocol::Reply;
@@ -41,14 +40,15 @@ pub async fn watch(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if connection.session.borrow().settings.multi.is_some() {
         return Err(CommandError::text("ERR WATCH inside MULTI is not allowed"));
     }
-    let mut new_keys: HashSet<&[u8]> = args.from(1).collect();
-    for watched in connection.session.borrow().queue.watched.iter().filter(|watched| watched.db == cx.db()) {
-        new_keys.remove(&watched.key[..]);
-    }
-    for key in args.from(1).filter(|key| new_keys.remove(key)) {
+    for key in args.from(1) {
+        let name = (cx.db(), key.to_vec());
+        if connection.session.borrow().queue.watched_names.contains(&name) {
+            continue;
+        }
         let record = cx.read_for_digest(cx.db(), key).await?;
         let session = &mut *connection.session.borrow_mut();
         session.queue.watched_memory.add_values(cx, size_of::<WatchedKey>() + key.len())?;
+        session.queue.watched_names.insert(name);
         session.queue.watched.push(WatchedKey::new(cx.db(), key, &record, cx.now()));
         session.settings.watched_count = session.queue.watched.len();
     }
